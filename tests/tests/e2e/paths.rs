@@ -410,6 +410,7 @@ mod story {
                     Transfer::start(&networks[0].route()?, 1)?,
                     Transfer::start(&networks[1].route()?, 1)?,
                 ];
+
                 let closed_port =
                     "WireGuard between n1 and n2: probes get no reply; open UDP port 2378";
                 for (link, is_cut, note) in [
@@ -425,6 +426,7 @@ mod story {
                 ] {
                     lab.node(2).set_link(link)?;
                     cut_udp(lab, is_cut)?;
+
                     let took = networks
                         .iter()
                         .map(|network| network.wait_for_routes(lab, note.is_none()));
@@ -435,6 +437,7 @@ mod story {
                     transfers.iter().try_for_each(wait_for_progress)?;
                     wait_for_note(lab, note)?;
                 }
+
                 transfers.into_iter().try_for_each(Transfer::stop)
             },
         )

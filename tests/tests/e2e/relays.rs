@@ -28,7 +28,7 @@ fn a_manager_relays_between_the_workers_of_a_star() -> Result<()> {
     let lab = behind_nats(Nat::Masquerade, |config| config.mesh_limit = Some(2))?;
     scenario(&lab, || {
         deploy(&lab)?;
-        talk(&lab)?;
+        check_workers_reach_each_other(&lab)?;
         wait_status(&lab, 0, "relayed links: n2 and n3 (via n1)").map(drop)
     })
 }
@@ -210,7 +210,7 @@ fn deploy(lab: &Lab) -> Result<Route> {
 }
 
 /// Checks that each worker reaches the task of the other: on the overlay, through its port, and for its output.
-fn talk(lab: &Lab) -> Result<()> {
+fn check_workers_reach_each_other(lab: &Lab) -> Result<()> {
     let tasks = wait_found(lab, "http", 2)?;
     for place in tasks.values() {
         let node = lab.node(place.node);
@@ -246,6 +246,7 @@ fn share_image(lab: &Lab, registry: &Registry, from: usize, to: usize) -> Result
     registry
         .shoal(lab.node(from), MARKER, &["push", &image])?
         .success()?;
+
     let manager = lab.node(1).shoal();
     let place = format!("--constraint=node.hostname==n{from}");
     let flags = [
@@ -260,6 +261,7 @@ fn share_image(lab: &Lab, registry: &Registry, from: usize, to: usize) -> Result
     registry
         .shoal(lab.node(1), MARKER, &[&CREATE[..], &flags].concat())?
         .success()?;
+
     let pinned = manager.ok(&[
         "service",
         "inspect",
@@ -354,20 +356,23 @@ mod story {
             manager.ok(&[&CREATE[..], &shell, &["sleep", "1000"]].concat())?;
             manager.ok(&["volume", "create", "--node", "n2", "data"])?;
             let registry = Registry::of_cluster(&lab)?;
+
             let tasks = evidence::containers(&lab);
             let requests = Requests::start(&route)?;
             for (from, to) in [(2, 3), (3, 2)] {
                 wait_status(&lab, 0, "relayed links: n2 and n3 (via n1)")?;
-                talk(&lab)?;
+                check_workers_reach_each_other(&lab)?;
                 ensure!(manager.ok(&["exec", "shell", "sh", "-c", "echo here"])? == "here\n");
                 share_image(&lab, &registry, from, to)?;
                 move_volume(&lab, from, to)?;
+
                 lab.node(from).change_address()?;
                 println!(
                     "answers again {:.1?} after a new address",
                     wait_answers(&requests)?
                 );
             }
+
             ensure!(lab.node(2).metric("shoal_link_paths{path=\"relayed\"}")? == 1);
             lab.node(2).set_nat(Nat::OneToOne)?;
             println!(
@@ -377,6 +382,7 @@ mod story {
             wait_answers(&requests)?;
             requests.stop()?;
             ensure!(evidence::containers(&lab) == tasks, "a task was replaced");
+
             lab.node(3).kill_daemon()?;
             println!(
                 "a killed daemon is down after {:.1?}",

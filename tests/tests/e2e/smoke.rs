@@ -56,13 +56,13 @@ mod story {
     #[ignore = "needs root"]
     fn services_and_their_calls_outlast_each_kind_of_fault() -> Result<()> {
         let cluster = formed(5)?;
-        let dir = &cluster.config.dir;
-        let result = (|| {
-            for fault in ["kill", "cut", "pause", "churn"] {
-                search(dir, &["chaos", fault, "--for=10s"])?;
-            }
-            search(dir, &[&CALLS[..], &["--untimed"]].concat())
-        })();
-        check(&cluster, result)
+        check(&cluster, run_each_fault(&cluster.config.dir))
+    }
+
+    fn run_each_fault(dir: &Path) -> Result<()> {
+        for fault in ["kill", "cut", "pause", "churn"] {
+            search(dir, &["chaos", fault, "--for=10s"])?;
+        }
+        search(dir, &[&CALLS[..], &["--untimed"]].concat())
     }
 }

@@ -107,7 +107,7 @@ fn noise(bytes: usize) -> Vec<u8> {
     noise
 }
 
-fn life(lab: &Lab) -> Result<()> {
+fn fail_over_and_back(lab: &Lab) -> Result<()> {
     let image = start_writer(lab)?;
     let ballast = noise(4 << 20);
     fs::write(files_of(lab, "db")?.join("ballast"), &ballast)?;
@@ -126,6 +126,7 @@ fn life(lab: &Lab) -> Result<()> {
     )?;
     wait_for_copies(lab, 2, WAIT)?;
     wait_for_takeover(lab, 2)?;
+
     lab.cut(&[2])?;
     wait_for_text(
         lab,
@@ -138,6 +139,7 @@ fn life(lab: &Lab) -> Result<()> {
         "status",
         "was promoted automatically; it lacks what n2 wrote after",
     )?;
+
     lab.heal(&[])?;
     // Until then the reader has a copy on n3.
     wait_until("n2 is the standby", WAIT, || {
@@ -211,12 +213,14 @@ fn read_copy(lab: &Lab, image: &str) -> Result<()> {
     )?;
     let read = "exec reader busybox stat -c %s /data/rows /log/rows";
     wait_until("the reader runs", WAIT, || shoal(lab, read).map(|_| true))?;
+
     let before = shoal(lab, read)?;
     let sizes: Vec<u64> = before.lines().map(str::parse).collect::<Result<_, _>>()?;
     ensure!(
         sizes[1] > 0 && matches!(sizes[0].checked_sub(sizes[1]), Some(0 | 1)),
         "not of one moment: {sizes:?}"
     );
+
     ensure!(wait_for_text(lab, "exec reader busybox touch /data/new", "Read-only")? != 0);
     (0..2).try_for_each(|_| wait_for_copies(lab, 2, WAIT).map(drop))?;
     ensure!(
@@ -349,7 +353,7 @@ mod story {
     #[ignore = "needs root"]
     fn a_copy_takes_over_and_the_old_volume_is_kept() -> Result<()> {
         let cluster = three_nodes(Driver::Embedded)?;
-        check(&cluster, life(&cluster))
+        check(&cluster, fail_over_and_back(&cluster))
     }
 }
 
@@ -360,6 +364,6 @@ mod docker {
     #[ignore = "needs root and Docker Engine"]
     fn a_copy_takes_over_with_engines() -> Result<()> {
         let cluster = three_nodes(Driver::Docker)?;
-        check(&cluster, life(&cluster))
+        check(&cluster, fail_over_and_back(&cluster))
     }
 }

@@ -30,7 +30,7 @@ fn a_user_works_in_a_container_by_dockers_client() -> Result<()> {
 }
 
 /// Starts a service on a node, with a container that only sleeps.
-fn idle(lab: &Lab, node: usize, name: &str) -> Result<()> {
+fn start_idle_service(lab: &Lab, node: usize, name: &str) -> Result<()> {
     let image = TestImage::build()?;
     let archive = lab.node(node).dir().join("busybox.tar");
     fs::write(&archive, &image.archive)?;
@@ -40,6 +40,7 @@ fn idle(lab: &Lab, node: usize, name: &str) -> Result<()> {
         "-i",
         archive.to_str().context("a path that is not UTF-8")?,
     ])?;
+
     let constraint = format!("node.hostname==n{node}");
     let create = [
         "service",
@@ -56,7 +57,7 @@ fn idle(lab: &Lab, node: usize, name: &str) -> Result<()> {
 }
 
 fn by_dockers_client(lab: &Lab) -> Result<()> {
-    idle(lab, 1, "box")?;
+    start_idle_service(lab, 1, "box")?;
     let docker = |args: &[&str]| {
         let mut command = Command::new("docker");
         command
@@ -68,39 +69,41 @@ fn by_dockers_client(lab: &Lab) -> Result<()> {
     let container = String::from_utf8(docker(&["ps", "-q"]).output()?.stdout)?
         .trim()
         .to_owned();
-    work(lab, &|flags, program| {
+    check_exec(lab, &|flags, program| {
         docker(&[&["exec"], flags, &[&container], program].concat())
     })
 }
 
-fn from_afar(driver: Driver) -> Result<()> {
+fn exec_from_another_node(driver: Driver) -> Result<()> {
     let cluster = cluster(2, driver, |config| config.managers = Some(1))?;
     cluster.form()?;
-    let work = || {
-        idle(&cluster, 2, "far")?;
-        idle(&cluster, 1, "near")?;
-        let manager = cluster.node(1).shoal();
-        let worker = cluster.node(2).shoal();
-        let exec = |flags: &[&str], program: &[&str]| {
-            manager.command(&[&["exec"], flags, &["far.1"], program].concat())
-        };
-        work(&cluster, &exec)?;
-        leave(&exec)?;
-        measure(&cluster)?;
-
-        println!("a worker reaches its own tasks alone");
-        ensure!(worker.ok(&["exec", "far", "echo", "own"])? == "own\n");
-        let refused = worker.run(&["exec", "near", "echo", "other"])?;
-        ensure!(
-            refused.code == 1 && refused.stderr.contains("this node is a worker"),
-            "{refused:?}"
-        );
-        Ok(())
-    };
-    check(&cluster, work())
+    check(&cluster, check_remote_exec(&cluster))
 }
 
-fn work(lab: &Lab, exec: Exec<'_>) -> Result<()> {
+fn check_remote_exec(lab: &Lab) -> Result<()> {
+    start_idle_service(lab, 2, "far")?;
+    start_idle_service(lab, 1, "near")?;
+
+    let manager = lab.node(1).shoal();
+    let worker = lab.node(2).shoal();
+    let exec = |flags: &[&str], program: &[&str]| {
+        manager.command(&[&["exec"], flags, &["far.1"], program].concat())
+    };
+    check_exec(lab, &exec)?;
+    check_terminal_is_restored(&exec)?;
+    check_stats(lab)?;
+
+    println!("a worker reaches its own tasks alone");
+    ensure!(worker.ok(&["exec", "far", "echo", "own"])? == "own\n");
+    let refused = worker.run(&["exec", "near", "echo", "other"])?;
+    ensure!(
+        refused.code == 1 && refused.stderr.contains("this node is a worker"),
+        "{refused:?}"
+    );
+    Ok(())
+}
+
+fn check_exec(lab: &Lab, exec: Exec<'_>) -> Result<()> {
     println!("output, errors and exit status");
     let output = exec(
         &["-e", "A=1", "-w", "/tmp"],
@@ -168,7 +171,7 @@ fn work(lab: &Lab, exec: Exec<'_>) -> Result<()> {
 }
 
 /// Checks that all nodes show the resource usage of all tasks, and that the metrics have it.
-fn measure(lab: &Lab) -> Result<()> {
+fn check_stats(lab: &Lab) -> Result<()> {
     println!("what tasks use");
     for node in [1, 2] {
         let tasks = lab.node(node).shoal().json(&["stats", "--no-stream"])?;
@@ -186,6 +189,7 @@ fn measure(lab: &Lab) -> Result<()> {
             "{tasks:?}"
         );
     }
+
     wait_until("monitors are told", WAIT, || {
         let metrics = http::unix(&lab.node(2).socket(), "GET", "/metrics", "", WAIT)?;
         let metrics = String::from_utf8(metrics.body)?;
@@ -202,13 +206,14 @@ fn shell(exec: Exec<'_>) -> Result<Terminal> {
 
 /// Checks that the terminal is restored when the user detaches from a program and when the client is killed by a
 /// signal.
-fn leave(exec: Exec<'_>) -> Result<()> {
+fn check_terminal_is_restored(exec: Exec<'_>) -> Result<()> {
     println!("a user who leaves");
     let mut detached = shell(exec)?;
     ensure!(!detached.is_as_found()?, "the terminal was not taken over");
     detached.press("\u{10}\u{11}")?;
     ensure!(detached.wait_end(WAIT)?.code() == Some(1) && detached.is_as_found()?);
     ensure!(detached.written().contains("read escape sequence"));
+
     let mut ended = shell(exec)?;
     ended.signal(rustix::process::Signal::TERM)?;
     ensure!(ended.wait_end(WAIT)?.code() == Some(128 + 15) && ended.is_as_found()?);
@@ -221,7 +226,7 @@ mod central {
     #[test]
     #[ignore = "needs root"]
     fn a_user_works_in_a_task_of_another_node() -> Result<()> {
-        from_afar(Driver::Embedded)
+        exec_from_another_node(Driver::Embedded)
     }
 }
 
@@ -231,6 +236,6 @@ mod twin {
     #[test]
     #[ignore = "needs root and Docker Engine"]
     fn a_user_works_in_a_task_of_another_node_on_the_docker_driver() -> Result<()> {
-        from_afar(Driver::Docker)
+        exec_from_another_node(Driver::Docker)
     }
 }

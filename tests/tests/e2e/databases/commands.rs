@@ -300,32 +300,33 @@ mod central {
     #[ignore = "needs root"]
     fn a_database_waits_for_its_removed_node_and_gets_no_second_writer() -> Result<()> {
         let cluster = one_manager(3)?;
-        let run = |lab: &Lab| {
-            let mut shop = Shop::open(lab)?;
-            let refused = shop.deploy("staging", "{name: db}")?;
-            ensure!(
-                refused.code == 1 && refused.stderr.contains("shop_db in stack shop"),
-                "{refused:?}"
-            );
-            let refused = shop.deploy("staging", "{name: bd, external: true}")?;
-            ensure!(
-                refused.code == 1 && refused.stderr.contains("volume create bd"),
-                "{refused:?}"
-            );
+        check(&cluster, remove_and_rejoin_node(&cluster))
+    }
 
-            let home = shop.home()?;
-            shop.ok("stack rm --detach=false shop")?;
-            for warning in shop.remove(home)? {
-                ensure!(warning.contains("volume db stays on the disk"), "{warning}");
-            }
-            shop.deploy("shop", "{name: db}")?.success()?;
-            let why = format!("node n{} was removed and held volume db", home.index);
-            shop.wait_for_text("service ps --no-trunc shop_db", &why)?;
-            shop.wait_for_text("status", &format!("WARNING: {why}"))?;
+    fn remove_and_rejoin_node(lab: &Lab) -> Result<()> {
+        let mut shop = Shop::open(lab)?;
+        let refused = shop.deploy("staging", "{name: db}")?;
+        ensure!(
+            refused.code == 1 && refused.stderr.contains("shop_db in stack shop"),
+            "{refused:?}"
+        );
+        let refused = shop.deploy("staging", "{name: bd, external: true}")?;
+        ensure!(
+            refused.code == 1 && refused.stderr.contains("volume create bd"),
+            "{refused:?}"
+        );
 
-            shop.join(home)?;
-            shop.write()
-        };
-        check(&cluster, run(&cluster))
+        let home = shop.home()?;
+        shop.ok("stack rm --detach=false shop")?;
+        for warning in shop.remove(home)? {
+            ensure!(warning.contains("volume db stays on the disk"), "{warning}");
+        }
+        shop.deploy("shop", "{name: db}")?.success()?;
+        let why = format!("node n{} was removed and held volume db", home.index);
+        shop.wait_for_text("service ps --no-trunc shop_db", &why)?;
+        shop.wait_for_text("status", &format!("WARNING: {why}"))?;
+
+        shop.join(home)?;
+        shop.write()
     }
 }

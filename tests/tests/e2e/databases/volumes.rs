@@ -20,7 +20,7 @@ const WRITER: &str = "n=$(grep -c . /data/rows); [ ! \"$n\" ] || [ -e /log/last 
     while :; do n=$((n+1)); echo $n > /log/last; echo $n >> /data/rows; sleep 0.02; done";
 
 /// Moves a volume to another node and back, then tests backup and restore.
-fn moved(lab: &Lab) -> Result<()> {
+fn move_and_back_up(lab: &Lab) -> Result<()> {
     let shoal = lab.node(1).shoal();
     let image = TestImage::build()?;
     let archive = lab.node(1).dir().join("busybox.tar");
@@ -32,6 +32,7 @@ fn moved(lab: &Lab) -> Result<()> {
         "-i",
         archive.to_str().context("a path that is not UTF-8")?,
     ])?;
+
     let settings = [
         "--name",
         "db",
@@ -74,6 +75,7 @@ fn moved(lab: &Lab) -> Result<()> {
     ensure!(holder(lab)? == 5 - first && rows(lab, 5 - first)? >= count);
     shoal.ok(&["service", "move", "db", &format!("n{first}")])?;
     ensure!(holder(lab)? == first && rows(lab, first)? >= count);
+
     let refused = shoal.run(&["volume", "move", "rows", "n1"])?;
     ensure!(
         refused
@@ -81,12 +83,12 @@ fn moved(lab: &Lab) -> Result<()> {
             .contains("cannot accept the tasks of service db"),
         "{refused:?}"
     );
-    refused_by_a_full_node(lab, &to)?;
-    copied(lab, first)
+    check_port_conflict_blocks_move(lab, &to)?;
+    back_up_and_restore(lab, first)
 }
 
 /// Another service has the port of the machine that the task needs.
-fn refused_by_a_full_node(lab: &Lab, to: &str) -> Result<()> {
+fn check_port_conflict_blocks_move(lab: &Lab, to: &str) -> Result<()> {
     let shoal = lab.node(1).shoal();
     let port = "--publish=mode=host,published=9090,target=80";
     let image = shoal.ok(&[
@@ -114,6 +116,7 @@ fn refused_by_a_full_node(lab: &Lab, to: &str) -> Result<()> {
     };
     create("there", &format!("node.hostname=={to}"))?;
     create("elsewhere", "node.platform.os==linux")?;
+
     let refused = shoal.run(&["service", "move", "elsewhere", to])?;
     ensure!(
         refused.code == 1 && refused.stderr.contains("host-mode port already in use"),
@@ -123,7 +126,7 @@ fn refused_by_a_full_node(lab: &Lab, to: &str) -> Result<()> {
 }
 
 /// Backs the volume up while its task runs, and restores it under another name.
-fn copied(lab: &Lab, node: usize) -> Result<()> {
+fn back_up_and_restore(lab: &Lab, node: usize) -> Result<()> {
     let shoal = lab.node(1).shoal();
     let archive = lab.node(1).dir().join("rows.tar");
     let from = volume(lab, node)?;
@@ -136,12 +139,14 @@ fn copied(lab: &Lab, node: usize) -> Result<()> {
         ensure!(output.status.success(), "{output:?}");
         Ok(())
     };
+
     let count = rows(lab, node)?;
     back_up(&[])?;
     ensure!(
         holder(lab)? == node,
         "the task did not begin again where its volume is"
     );
+
     let copy = ["volume", "restore", "--node", "n1", "copy"];
     let restored = shoal.command(&copy).stdin(File::open(&archive)?).output()?;
     ensure!(restored.status.success(), "{restored:?}");
@@ -156,8 +161,10 @@ fn copied(lab: &Lab, node: usize) -> Result<()> {
         fs::read(from.join("ballast"))? == fs::read(files.join("ballast"))?,
         "a file is another"
     );
+
     let again = shoal.command(&copy).stdin(File::open(&archive)?).output()?;
     ensure!(!again.status.success(), "a volume was replaced");
+
     let volumes = from.ancestors().nth(2).context("no directory of volumes")?;
     wait_until("the copy for the backup is removed", WAIT, || {
         let names = fs::read_dir(volumes)?
@@ -175,6 +182,7 @@ fn copied(lab: &Lab, node: usize) -> Result<()> {
         fs::metadata(&archive)?.len() > whole,
         "the archive lacks files"
     );
+
     shoal.ok(&["volume", "create", "--node", "n1", "other"])?;
     shoal.ok(&["volume", "rm", "--node", "n1", "other"])?;
     shoal.ok(&["service", "scale", "db=1"])?;
@@ -182,6 +190,7 @@ fn copied(lab: &Lab, node: usize) -> Result<()> {
         holder(lab)? == node,
         "it does not begin where its volume is"
     );
+
     let pruned = shoal.ok(&["volume", "prune", "--force"])?;
     ensure!(
         pruned.starts_with("Deleted Volumes:\ncopy on n1\n\n"),
@@ -192,18 +201,20 @@ fn copied(lab: &Lab, node: usize) -> Result<()> {
 }
 
 /// Kills one of both nodes at a random moment of each move.
-fn interrupted(lab: &Lab) -> Result<()> {
+fn crash_during_moves(lab: &Lab) -> Result<()> {
     let rounds: u32 = std::env::var("SHOAL_ROUNDS").map_or(Ok(2), |rounds| rounds.parse())?;
     let mut random = seeded()?;
     let to = format!("n{}", 5 - holder(lab)?);
     let undisturbed = lab.node(1).shoal().run(&["volume", "move", "rows", &to])?;
     ensure!(undisturbed.code == 0, "{undisturbed:?}");
     println!("undisturbed: {}", undisturbed.stderr.trim());
+
     for round in 0..rounds {
         let from = holder(lab)?;
         let count = rows(lab, from)?;
         let victim = random.random_range(2..=3);
         let after = undisturbed.took.mul_f64(random.random());
+
         let moved = std::thread::scope(|scope| {
             let to = format!("n{}", 5 - from);
             let moving =
@@ -215,6 +226,7 @@ fn interrupted(lab: &Lab) -> Result<()> {
                 .join()
                 .map_err(|_| anyhow::anyhow!("the client panicked"))?
         })?;
+
         let now = holder(lab)?;
         println!(
             "round {round}: n{victim} died after {after:.1?} of a move from n{from}; it is on n{now}: {}",
@@ -225,6 +237,7 @@ fn interrupted(lab: &Lab) -> Result<()> {
             fs::read(volume(lab, now)?.join("ballast"))? == ballast()?,
             "a file is damaged"
         );
+
         let listed = lab
             .node(1)
             .shoal()
@@ -260,6 +273,7 @@ fn holder(lab: &Lab) -> Result<usize> {
             if text(holder, "Users") != "db.1" || lab.node(found).tasks().len() != 1 {
                 return Ok(false);
             }
+
             let before = rows(lab, found)?;
             std::thread::sleep(Duration::from_millis(100));
             Ok(rows(lab, found)? > before)
@@ -304,7 +318,7 @@ mod central {
         cluster.form()?;
         check(
             &cluster,
-            moved(&cluster).and_then(|()| interrupted(&cluster)),
+            move_and_back_up(&cluster).and_then(|()| crash_during_moves(&cluster)),
         )
     }
 }
@@ -317,6 +331,6 @@ mod twin {
     fn volumes_move_with_engines() -> Result<()> {
         let cluster = cluster(3, Driver::Docker, |config| config.managers = Some(1))?;
         cluster.form()?;
-        check(&cluster, moved(&cluster))
+        check(&cluster, move_and_back_up(&cluster))
     }
 }

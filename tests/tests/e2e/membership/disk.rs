@@ -19,14 +19,16 @@ use crate::{WAIT, check, cluster, formed, serve, wait_healthy};
 /// Size of the small disk: enough for the image and the store, and little more.
 const DISK_BYTES: u64 = 64 << 20;
 
-fn full_disk(lab: &Lab, node: Node<'_>) -> Result<()> {
+fn fill_and_free_disk(lab: &Lab, node: Node<'_>) -> Result<()> {
     serve(lab, 3)?;
     let daemon = node.daemon();
     let tasks = node.tasks();
     let ballast = node.data_dir().join("ballast");
+
     for round in 0..2 {
         fill(&ballast)?;
-        writes_are_refused(node)?;
+        check_writes_are_refused(node)?;
+
         let elsewhere = format!("elsewhere-{round}");
         create(lab.node(1), &elsewhere)?.success()?;
         wait_until(
@@ -34,6 +36,7 @@ fn full_disk(lab: &Lab, node: Node<'_>) -> Result<()> {
             WAIT,
             || Ok(node.shoal().ok(&["service", "ls"])?.contains(&elsewhere)),
         )?;
+
         let listed = node.shoal().ok(&["service", "ps", "http"])?;
         ensure!(
             listed
@@ -63,10 +66,12 @@ fn full_disk(lab: &Lab, node: Node<'_>) -> Result<()> {
         })?;
     }
     ensure!(node.daemon() == daemon, "the daemon was restarted");
+
     // One voter of three is gone, so new writes have to be on this disk, and so have those that it had refused.
     lab.node(3).kill_daemon()?;
     create(node, "last")?.success()?;
     lab.running().try_for_each(|node| node.kill_daemon())?;
+
     // No other node runs that could send the records.
     node.start()?;
     wait_until("what was written is in the small store", WAIT, || {
@@ -86,15 +91,17 @@ fn full_disk(lab: &Lab, node: Node<'_>) -> Result<()> {
             bail!("there is {names:?}")
         }
     })?;
+
     lab.node(1).start()?;
     lab.node(3).start()?;
     wait_until("all nodes are ready", WAIT, || lab.all_ready())?;
     wait_healthy(lab, 3, &[])
 }
 
-fn writes_are_refused(node: Node<'_>) -> Result<()> {
+fn check_writes_are_refused(node: Node<'_>) -> Result<()> {
     let store = node.data_dir().join("store.redb");
     let names_store = |text: &str| text.contains(&*store.to_string_lossy());
+
     let spec = format!(
         r#"{{"Name": "refused", "TaskTemplate": {{"ContainerSpec": {{"Image": "{IMAGE}"}}}}}}"#
     );
@@ -106,6 +113,7 @@ fn writes_are_refused(node: Node<'_>) -> Result<()> {
         "{} {message}",
         answer.status
     );
+
     let output = create(node, "refused")?;
     ensure!(
         output.code == 1 && names_store(&output.stderr),
@@ -118,6 +126,7 @@ fn writes_are_refused(node: Node<'_>) -> Result<()> {
         output.code == 1 && names_store(&output.stderr),
         "scale on a full disk: {output:?}"
     );
+
     let archive = repository().join("target/demo/whoami.tar");
     let output = node
         .shoal()
@@ -127,6 +136,7 @@ fn writes_are_refused(node: Node<'_>) -> Result<()> {
         output.code == 1 && output.stderr.contains(&*data_dir.to_string_lossy()),
         "image load: {output:?}"
     );
+
     wait_until("status tells why", WAIT, || {
         let status = node.shoal().status()?;
         Ok(status["Warnings"]
@@ -271,8 +281,9 @@ mod central {
         // Taking the test cluster down unmounts it.
         rustix::mount::mount("tmpfs", &small, "tmpfs", flags, options.as_c_str())
             .context("mount tmpfs")?;
+
         cluster.form()?;
         cluster.load_image()?;
-        check(&cluster, full_disk(&cluster, cluster.node(2)))
+        check(&cluster, fill_and_free_disk(&cluster, cluster.node(2)))
     }
 }

@@ -29,10 +29,14 @@ fn containers_of(node: Node<'_>) -> Containers {
         .collect()
 }
 
-fn tasks_outlive(lab: &Lab) -> Result<()> {
+fn all_containers(lab: &Lab) -> Containers {
+    lab.nodes().flat_map(containers_of).collect()
+}
+
+fn restart_each_daemon(lab: &Lab) -> Result<()> {
     serve(lab, 6)?;
-    let all = |lab: &Lab| -> Containers { lab.nodes().flat_map(containers_of).collect() };
-    let before = all(lab);
+    let before = all_containers(lab);
+
     for announced in [true, false] {
         if !announced {
             // A crashed daemon counts as a lost node, whose tasks may otherwise move before it is back.
@@ -45,6 +49,7 @@ fn tasks_outlive(lab: &Lab) -> Result<()> {
                 "http",
             ])?;
         }
+
         for node in lab.nodes() {
             if announced {
                 node.stop()?
@@ -56,11 +61,12 @@ fn tasks_outlive(lab: &Lab) -> Result<()> {
                 "the tasks of node {} died with its daemon",
                 node.index
             );
+
             node.start_and_wait(START_WAIT)?;
             wait_until("all nodes are ready", WAIT, || lab.all_ready())?;
             wait_healthy(lab, 6, &[])?;
             ensure!(
-                all(lab) == before,
+                all_containers(lab) == before,
                 "restarting the daemon of node {} changed containers",
                 node.index
             );
@@ -73,38 +79,18 @@ fn from_env<T: FromStr>(name: &str) -> Option<T> {
     std::env::var(name).ok().and_then(|text| text.parse().ok())
 }
 
-fn writes_survive(lab: &Lab) -> Result<()> {
+fn kill_all_during_writes(lab: &Lab) -> Result<()> {
     let rounds: usize = from_env("SHOAL_E2E_ROUNDS").unwrap_or(3);
     let mut random = seeded()?;
     serve(lab, 3)?;
     let mut acknowledged = BTreeSet::new();
     let mut adopted = 0;
+
     for round in 0..rounds {
         let kill_delay = Duration::from_millis(random.random_range(200..1200));
         let has_written = AtomicBool::new(false);
         std::thread::scope(|scope| -> Result<()> {
-            let writer = scope.spawn(|| {
-                let mut written = Vec::new();
-                for number in 0.. {
-                    let name = format!("object-{round}-{number}");
-                    let args = [
-                        "service",
-                        "create",
-                        "--detach",
-                        "--name",
-                        &name,
-                        "--replicas",
-                        "0",
-                        IMAGE,
-                    ];
-                    match lab.node(1 + number % 3).shoal().run_within(&args, WAIT) {
-                        Ok(output) if output.code == 0 => written.push(name),
-                        _ => break,
-                    }
-                    has_written.store(true, Ordering::Relaxed);
-                }
-                written
-            });
+            let writer = scope.spawn(|| write_until_failure(lab, round, &has_written));
             wait_until("the first write has ended", WAIT * 2, || {
                 Ok(has_written.load(Ordering::Relaxed) || writer.is_finished())
             })?;
@@ -117,13 +103,15 @@ fn writes_survive(lab: &Lab) -> Result<()> {
             );
             Ok(())
         })?;
+
         // Never node 1, through which the lost node is removed.
         let loser = lab.node(2 + round % 2);
         let lost = loser.id()?;
         lose_data(loser)?;
-        let kept: Containers = lab.nodes().flat_map(containers_of).collect();
+        let kept = all_containers(lab);
         lab.nodes().try_for_each(|node| node.start())?;
         wait_until("all nodes are ready", WAIT, || lab.all_ready())?;
+
         // A lost voter keeps its place until the voter timeout has passed. Removing the node replaces it at once.
         let root = lab.node(1).shoal().ok(&["ca"])?;
         lab.node(1).shoal().ok(&["node", "rm", "--force", &lost])?;
@@ -141,8 +129,9 @@ fn writes_survive(lab: &Lab) -> Result<()> {
                 && voters.len() == 3
                 && !voters.iter().any(|voter| voter == lost.as_str()))
         })?;
+
         wait_healthy(lab, 3, &[])?;
-        let now: Containers = lab.nodes().flat_map(containers_of).collect();
+        let now = all_containers(lab);
         let restarted: Vec<&String> = kept
             .iter()
             .filter(|(task, is)| now.get(*task) != Some(is))
@@ -153,6 +142,7 @@ fn writes_survive(lab: &Lab) -> Result<()> {
             "round {round}: not adopted as they were: {restarted:?}"
         );
         adopted += kept.len();
+
         for node in lab.nodes() {
             wait_until("every acknowledged object is there", WAIT, || {
                 let rows = node.shoal().json(&["service", "ls"])?;
@@ -169,6 +159,7 @@ fn writes_survive(lab: &Lab) -> Result<()> {
             })?;
         }
     }
+
     println!(
         "{rounds} rounds, {} acknowledged objects, none lost, {adopted} tasks adopted",
         acknowledged.len()
@@ -178,6 +169,30 @@ fn writes_survive(lab: &Lab) -> Result<()> {
         "nothing was written or ran, so nothing was tested"
     );
     Ok(())
+}
+
+/// Creates services through each node in turn until that fails. Returns the names of the acknowledged ones.
+fn write_until_failure(lab: &Lab, round: usize, has_written: &AtomicBool) -> Vec<String> {
+    let mut written = Vec::new();
+    for number in 0.. {
+        let name = format!("object-{round}-{number}");
+        let args = [
+            "service",
+            "create",
+            "--detach",
+            "--name",
+            &name,
+            "--replicas",
+            "0",
+            IMAGE,
+        ];
+        match lab.node(1 + number % 3).shoal().run_within(&args, WAIT) {
+            Ok(output) if output.code == 0 => written.push(name),
+            _ => break,
+        }
+        has_written.store(true, Ordering::Relaxed);
+    }
+    written
 }
 
 /// Destroys a stopped node with its data. It has to join again as a new node.
@@ -195,13 +210,13 @@ mod central {
     #[ignore = "needs root"]
     fn tasks_outlive_their_daemon() -> Result<()> {
         let cluster = formed(3)?;
-        check(&cluster, tasks_outlive(&cluster))
+        check(&cluster, restart_each_daemon(&cluster))
     }
 
     #[test]
     #[ignore = "needs root"]
     fn acknowledged_writes_survive_the_death_of_all() -> Result<()> {
         let cluster = formed(3)?;
-        check(&cluster, writes_survive(&cluster))
+        check(&cluster, kill_all_during_writes(&cluster))
     }
 }

@@ -19,12 +19,13 @@ use crate::{CREATE, PUBLISHED, START_WAIT, WAIT, check, formed, serve, wait_heal
 /// Timeout until a client learns that its connection is dead. Nodes close a link after four seconds of silence.
 const BREAK_WAIT: Duration = Duration::from_secs(30);
 
-fn tasks_move(lab: &Lab) -> Result<()> {
+fn fail_nodes_under_load(lab: &Lab) -> Result<()> {
     serve(lab, 10)?;
     for (cable, victim) in [(false, 5), (true, 4), (true, 1)] {
         let others: Vec<usize> = (1..=5).filter(|index| *index != victim).collect();
         let load = Load::start(lab, &others[..1], PUBLISHED, 200);
         load.wait_for_requests(200)?;
+
         // Cutting takes some milliseconds, in which the node still accepts requests. Those are open at the fault.
         let onset = if cable {
             lab.cut(&[victim])?;
@@ -37,12 +38,14 @@ fn tasks_move(lab: &Lab) -> Result<()> {
             "node {victim}, cable {cable}: healthy again after {:.2} s",
             onset.start.elapsed().as_secs_f64()
         );
+
         let tally = Tally::of(&load.stop()?, &onset);
         println!(
             "{} requests, {} open at the fault, {} of those failed",
             tally.all, tally.open, tally.failed_open
         );
         ensure!(tally.faults().is_empty(), "{}", tally.faults().join("; "));
+
         if cable {
             lab.heal(&[victim])?;
         } else {
@@ -157,23 +160,14 @@ fn reached_from_the_same_port(lab: &Lab) -> Result<()> {
         .context("from the port of the connection that broke")
 }
 
-fn without_quorum(lab: &Lab) -> Result<()> {
+fn lose_quorum(lab: &Lab) -> Result<()> {
     serve(lab, 3)?;
     let before = lab.node(1).tasks();
-    let measured = |node: Node<'_>| -> Result<usize> {
-        let status = node.shoal().status()?;
-        let nodes = status["Nodes"]
-            .as_array()
-            .context("status lists no nodes")?;
-        Ok(nodes
-            .iter()
-            .filter(|node| node["Link"]["RoundTripMs"].is_f64())
-            .count())
-    };
     wait_until("each node has measured both of its links", WAIT, || {
         lab.nodes()
-            .try_fold(true, |all, node| Ok(all && measured(node)? == 2))
+            .try_fold(true, |all, node| Ok(all && measured_links(node)? == 2))
     })?;
+
     lab.node(2).crash()?;
     lab.node(3).crash()?;
     wait_until(
@@ -187,9 +181,10 @@ fn without_quorum(lab: &Lab) -> Result<()> {
             );
             let has_quorum =
                 lab.node(1).shoal().status()?.get("Quorum") != Some(&Value::Bool(false));
-            Ok(output.code == 1 && !has_quorum && measured(lab.node(1))? == 0)
+            Ok(output.code == 1 && !has_quorum && measured_links(lab.node(1))? == 0)
         },
     )?;
+
     let args = [
         "service",
         "create",
@@ -209,15 +204,29 @@ fn without_quorum(lab: &Lab) -> Result<()> {
         lab.node(1).shoal().ok(&["service", "ls"])?.contains("http"),
         "reads do not work without quorum"
     );
+
     let kept = lab.node(1).tasks();
     ensure!(
         before.keys().all(|task| kept.contains_key(task)),
         "running tasks did not stay"
     );
+
     lab.node(2).start_and_wait(START_WAIT)?;
     lab.node(3).start_and_wait(START_WAIT)?;
     wait_until("all nodes are ready", WAIT, || lab.all_ready())?;
     wait_healthy(lab, 3, &[])
+}
+
+/// Returns the number of links whose round-trip time a node knows.
+fn measured_links(node: Node<'_>) -> Result<usize> {
+    let status = node.shoal().status()?;
+    let nodes = status["Nodes"]
+        .as_array()
+        .context("status lists no nodes")?;
+    Ok(nodes
+        .iter()
+        .filter(|node| node["Link"]["RoundTripMs"].is_f64())
+        .count())
 }
 
 mod central {
@@ -227,13 +236,13 @@ mod central {
     #[ignore = "needs root"]
     fn tasks_move_when_a_node_dies_and_requests_continue() -> Result<()> {
         let cluster = formed(5)?;
-        check(&cluster, tasks_move(&cluster))
+        check(&cluster, fail_nodes_under_load(&cluster))
     }
 
     #[test]
     #[ignore = "needs root"]
     fn without_quorum_writes_are_refused_and_tasks_stay() -> Result<()> {
         let cluster = formed(3)?;
-        check(&cluster, without_quorum(&cluster))
+        check(&cluster, lose_quorum(&cluster))
     }
 }

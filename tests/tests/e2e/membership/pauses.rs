@@ -21,7 +21,7 @@ const PAUSE: Duration = Duration::from_secs(5);
 const CUT_WAIT: Duration = Duration::from_secs(18);
 
 /// Pause between two checks of the leases.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[test]
 #[ignore = "needs root"]
@@ -111,9 +111,10 @@ fn keeps_link(lab: &Lab) -> Result<()> {
     .map(drop)
 }
 
-fn late_holder(lab: &Lab) -> Result<()> {
+fn pause_lease_holders(lab: &Lab) -> Result<()> {
     serve(lab, 4)?;
     let lease = lease_of(lab, "http")?;
+
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let watch = scope.spawn(|| watch_epochs(lab, &stop));
@@ -123,12 +124,13 @@ fn late_holder(lab: &Lab) -> Result<()> {
                 pause_while_scaling(lab, &lease, replicas, Duration::from_millis(30 * round))
                     .with_context(|| format!("round {round}, to {replicas} replicas"))
             });
+
         stop.store(true, Ordering::Relaxed);
-        let looks = watch
+        let checks = watch
             .join()
             .map_err(|_| anyhow::anyhow!("the watch panicked"))?;
         result?;
-        println!("{} looks at the leases", looks?);
+        println!("{} checks of the leases", checks?);
         Ok(())
     })
 }
@@ -143,6 +145,7 @@ fn pause_while_scaling(lab: &Lab, lease: &str, replicas: usize, after: Duration)
         .nodes()
         .find(|node| node.is_manager() && node.index != holder.index)
         .context("no other manager")?;
+
     let wanted = format!("http={replicas}");
     let start = std::thread::scope(|scope| -> Result<Instant> {
         let scale = scope.spawn(|| {
@@ -161,6 +164,7 @@ fn pause_while_scaling(lab: &Lab, lease: &str, replicas: usize, after: Duration)
         ensure!(output.code == 0, "{output:?}");
         Ok(start)
     })?;
+
     let (successor, later) = wait_for("another node has the shard", WAIT, || {
         let now = holder_of(lab, asked, lease)?;
         Ok(now.filter(|(node, _)| node.index != holder.index))
@@ -177,6 +181,7 @@ fn pause_while_scaling(lab: &Lab, lease: &str, replicas: usize, after: Duration)
         successor.index,
         start.elapsed().as_secs_f64()
     );
+
     // The containers of the suspended node keep running, so only the replicated state and the other nodes can be
     // checked. The new holder may have been suspended itself in the round before. Then it has the lease for a while
     // before it trusts its own failure detection.
@@ -184,9 +189,10 @@ fn pause_while_scaling(lab: &Lab, lease: &str, replicas: usize, after: Duration)
     let before = wait_for("the others have all replicas", WAIT, || {
         let slots = slots(asked)?;
         let has_moved = slots.values().flatten().all(|(_, node)| *node != paused);
-        Ok((has_moved && settled(&slots, replicas)).then_some(slots))
+        Ok((has_moved && has_one_task_per_slot(&slots, replicas)).then_some(slots))
     })?
     .0;
+
     std::thread::sleep(PAUSE.saturating_sub(start.elapsed()));
     holder.resume()?;
     wait_until("all nodes are ready", WAIT, || lab.all_ready())?;
@@ -194,6 +200,7 @@ fn pause_while_scaling(lab: &Lab, lease: &str, replicas: usize, after: Duration)
     wait_until("all agree", WAIT, || {
         Ok(lab.node(5).shoal().run(&["status"])?.code == 0)
     })?;
+
     for node in lab.nodes() {
         let now = slots(node)?;
         ensure!(
@@ -263,7 +270,7 @@ fn slots(node: Node<'_>) -> Result<Slots> {
     Ok(slots)
 }
 
-fn settled(slots: &Slots, replicas: usize) -> bool {
+fn has_one_task_per_slot(slots: &Slots, replicas: usize) -> bool {
     slots.len() == replicas && slots.values().all(|tasks| tasks.len() == 1)
 }
 
@@ -271,16 +278,17 @@ fn settled(slots: &Slots, replicas: usize) -> bool {
 /// number of checks.
 fn watch_epochs(lab: &Lab, stop: &AtomicBool) -> Result<usize> {
     let mut highest: BTreeMap<(usize, String), u64> = BTreeMap::new();
-    let mut looks = 0;
+    let mut checks = 0;
     while !stop.load(Ordering::Relaxed) {
         for node in lab.nodes() {
             // A suspended daemon does not answer.
-            let Ok(answer) = http::unix(&node.socket(), "GET", "/shoal/status", "", LOOK_EVERY)
+            let Ok(answer) = http::unix(&node.socket(), "GET", "/shoal/status", "", POLL_INTERVAL)
             else {
                 continue;
             };
             let status: Value = serde_json::from_slice(&answer.body)?;
-            looks += 1;
+            checks += 1;
+
             for row in status["Leases"]
                 .as_array()
                 .context("status has no Leases")?
@@ -298,9 +306,9 @@ fn watch_epochs(lab: &Lab, stop: &AtomicBool) -> Result<usize> {
                 *before = epoch.max(*before);
             }
         }
-        std::thread::sleep(LOOK_EVERY);
+        std::thread::sleep(POLL_INTERVAL);
     }
-    Ok(looks)
+    Ok(checks)
 }
 
 mod central {
@@ -312,6 +320,6 @@ mod central {
         let cluster = cluster(5, Driver::Embedded, |config| config.managers = Some(3))?;
         cluster.form()?;
         cluster.load_image()?;
-        check(&cluster, late_holder(&cluster))
+        check(&cluster, pause_lease_holders(&cluster))
     }
 }

@@ -251,16 +251,17 @@ mod story {
     #[ignore = "needs root"]
     fn one_of_two_peers_covers_for_the_other_as_forecast() -> Result<()> {
         let cluster = formed(2)?;
-        check(&cluster, cover(&cluster))
+        check(&cluster, lose_the_only_voter(&cluster))
     }
 }
 
-fn cover(lab: &Lab) -> Result<()> {
+fn lose_the_only_voter(lab: &Lab) -> Result<()> {
     // Of two peers one votes. Its loss is the one that takes the quorum.
     let voter = if keeps_quorum(lab.node(2), 1)? { 2 } else { 1 };
     let (lost, left) = (lab.node(voter), lab.node(3 - voter));
     let shoal = left.shoal();
     let (home, away) = (format!("n{}", lost.index), format!("n{}", left.index));
+
     let ports = format!("{PUBLISHED}:80");
     shoal.ok(&["node", "update", "--availability", "pause", &away])?;
     shoal.ok(&["network", "create", "-d", "overlay", "shop"])?;
@@ -326,16 +327,9 @@ fn cover(lab: &Lab) -> Result<()> {
         asked.get("Service").is_some_and(|name| name == "web"),
         "{asked:?}"
     );
-    let provisional = || {
-        Ok::<_, anyhow::Error>(
-            shoal
-                .ok(&["service", "ps", "web"])?
-                .matches("(provisional)")
-                .count(),
-        )
-    };
+
     ensure!(
-        provisional()? == 2,
+        provisional_tasks(left)? == 2,
         "{}",
         shoal.ok(&["service", "ps", "web"])?
     );
@@ -353,7 +347,7 @@ fn cover(lab: &Lab) -> Result<()> {
             let containers = lost.tasks().len() + left.tasks().len();
             always!(containers >= 2, "a task ended before its successor ran");
             Ok(containers == 3
-                && provisional()? == 0
+                && provisional_tasks(left)? == 0
                 && evidence::replicas(lab, lost.index, "db")? == "1/1")
         },
     )?;
@@ -361,4 +355,9 @@ fn cover(lab: &Lab) -> Result<()> {
         Ok(evidence::responding_tasks(lab, lost.index, PUBLISHED, 2)?.len() == 2)
     })
     .map(drop)
+}
+
+fn provisional_tasks(node: Node<'_>) -> Result<usize> {
+    let tasks = node.shoal().ok(&["service", "ps", "web"])?;
+    Ok(tasks.matches("(provisional)").count())
 }

@@ -17,13 +17,14 @@ use crate::{
     wait_healthy,
 };
 
-fn recovered(lab: &Lab) -> Result<()> {
+fn recover_from_one_manager(lab: &Lab) -> Result<()> {
     let shoal = lab.node(1).shoal();
     let dir = tempfile::tempdir()?;
     let key = dir.path().join("key");
     fs::write(&key, "hidden")?;
     shoal.ok(&["secret", "create", "key", &key.to_string_lossy()])?;
     serve(lab, 4)?;
+
     let refused = shoal.run(&["recover", "--yes"])?;
     ensure!(
         refused.code == 1 && refused.stderr.contains("nothing to recover"),
@@ -35,6 +36,7 @@ fn recovered(lab: &Lab) -> Result<()> {
     wait_until("there is no quorum", WAIT, || {
         Ok(shoal.status()?["Quorum"] == false)
     })?;
+
     let tasks =
         || -> BTreeMap<_, _> { [1, 4].map(|index| (index, lab.node(index).tasks())).into() };
     let before = tasks();
@@ -55,6 +57,7 @@ fn recovered(lab: &Lab) -> Result<()> {
         let rows = shoal.json(&["service", "ls", "--filter", "name=next"])?;
         Ok(rows.iter().any(|row| text(row, "Replicas") == "1/1"))
     })?;
+
     for (index, tasks) in tasks() {
         let kept = before[&index]
             .iter()
@@ -65,6 +68,7 @@ fn recovered(lab: &Lab) -> Result<()> {
             before[&index]
         );
     }
+
     shoal.ok(&["service", "rm", "next"])?;
     wait_healthy(lab, 4, &[2, 3])?;
 
@@ -78,6 +82,7 @@ fn recovered(lab: &Lab) -> Result<()> {
             .is_some_and(|voters| voters.len() == 3)
             && status["Agree"] == true)
     })?;
+
     lab.node(2).shoal().ok(&["service", "scale", "http=5"])?;
     wait_healthy(lab, 5, &[])
 }
@@ -88,10 +93,10 @@ fn recovered(lab: &Lab) -> Result<()> {
 #[ignore = "needs root"]
 fn a_manager_that_was_only_cut_off_comes_back() -> Result<()> {
     let cluster = formed_with_roles(4)?;
-    check(&cluster, strayed(&cluster))
+    check(&cluster, recover_partitioned_manager(&cluster))
 }
 
-fn strayed(lab: &Lab) -> Result<()> {
+fn recover_partitioned_manager(lab: &Lab) -> Result<()> {
     serve(lab, 4)?;
     let stray = lab.node(1).shoal();
     let living = lab.node(2).shoal();
@@ -177,7 +182,7 @@ fn strayed(lab: &Lab) -> Result<()> {
     wait_healthy(lab, 4, &[])
 }
 
-fn restored(lab: &Lab) -> Result<()> {
+fn restore_from_backup(lab: &Lab) -> Result<()> {
     lab.nodes()
         .try_for_each(|node| node.start_and_wait(START_WAIT).map(drop))?;
     let shoal = lab.node(1).shoal();
@@ -191,6 +196,7 @@ fn restored(lab: &Lab) -> Result<()> {
         let nodes = shoal.json(&["node", "ls"])?;
         Ok(nodes.len() == 2 && nodes.iter().all(|node| text(node, "Status") == "Ready"))
     })?;
+
     let image = repository().join("target/demo/whoami.tar");
     shoal.ok(&[
         "image",
@@ -222,6 +228,7 @@ fn restored(lab: &Lab) -> Result<()> {
     let mut command = shoal.command(&["backup", "--passphrase-file", &file("passphrase")]);
     let status = command.stdin(Stdio::null()).stdout(backup).status()?;
     ensure!(status.success(), "the backup failed");
+
     let restore = [
         "init",
         "--restore",
@@ -248,6 +255,7 @@ fn restored(lab: &Lab) -> Result<()> {
             .count()
             == 2)
     })?;
+
     shoal.ok(&["service", "scale", "--detach", "http=3"])?;
     wait_until("a third task runs, with the secret", WAIT, || {
         let rows = shoal.json(&["service", "ls"])?;
@@ -272,7 +280,7 @@ mod central {
     #[ignore = "needs root"]
     fn one_manager_of_three_continues() -> Result<()> {
         let cluster = formed_with_roles(4)?;
-        check(&cluster, recovered(&cluster))
+        check(&cluster, recover_from_one_manager(&cluster))
     }
 
     /// The only manager is lost with its disk. A new machine restores the cluster from a backup, and the worker follows
@@ -281,7 +289,7 @@ mod central {
     #[ignore = "needs root"]
     fn a_backup_begins_the_cluster_again() -> Result<()> {
         let cluster = cluster(3, Driver::Embedded, |config| config.bare = true)?;
-        check(&cluster, restored(&cluster))
+        check(&cluster, restore_from_backup(&cluster))
     }
 }
 

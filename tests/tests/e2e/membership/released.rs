@@ -3,7 +3,7 @@
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
-use shoal_tests::lab::Driver;
+use shoal_tests::lab::{Driver, Lab};
 use shoal_tests::released::{Contents, Release, populate, since_0_4, surface};
 use shoal_tests::wait::wait_until;
 
@@ -15,58 +15,59 @@ const CORRECTED: [(&str, &str); 1] = [(
     "since 0.2, a network without a driver is one of the node",
 )];
 
-fn open(release: &Release) -> Result<()> {
+fn start_from_release(release: &Release) -> Result<()> {
     let cluster = cluster(2, Driver::Embedded, |config| {
         config.managers = Some(1);
         // The archived logs are as old as the release.
         config.flags.push("--log-retention=off".to_owned());
     })?;
-    let manager = cluster.node(1);
-    let result = (|| {
-        for node in cluster.nodes() {
-            release.unpack(node.index, &node.data_dir())?;
-            node.start_and_wait(WAIT)?;
-        }
-        wait_until("both nodes are ready", WAIT, || cluster.all_ready())?;
-        // The records of releases before 0.3 hold no images. Their services name a tag, so today's image serves.
-        if release.contents() < Contents::LoadedImage {
-            cluster.load_image()?;
-        }
-        populate::settle(&cluster)?;
+    check(&cluster, check_release(&cluster, release)).with_context(|| release.commit())
+}
 
-        let wanted = release.lines("stored.txt")?;
-        let found = surface::stored(&cluster)?;
-        let lost: Vec<&String> = wanted.difference(&found).collect();
-        ensure!(
-            lost.is_empty(),
-            "stored and not there, or changed: {lost:#?}"
-        );
-        let kept = fs::read_to_string(manager.data_dir().join(populate::KEPT))
-            .context("the volume's file")?;
-        ensure!(kept == populate::KEPT_TEXT, "the volume has {kept:?}");
-        let offered = release.lines("surface.txt")?;
-        ensure!(
-            offered.len() > 1000,
-            "only {} lines in surface.txt",
-            offered.len()
-        );
-        wait_until("everything is offered as before", WAIT, || {
-            let now = surface::of(&cluster)?;
-            let mut gone = surface::missing(&offered, &now);
-            gone.retain(|line| !CORRECTED.iter().any(|(start, _)| line.starts_with(start)));
-            ensure!(
-                gone.is_empty(),
-                "gone, although programs may use it (see docs/upgrades.md): {gone:#?}"
-            );
-            Ok(true)
-        })?;
+fn check_release(lab: &Lab, release: &Release) -> Result<()> {
+    for node in lab.nodes() {
+        release.unpack(node.index, &node.data_dir())?;
+        node.start_and_wait(WAIT)?;
+    }
+    wait_until("both nodes are ready", WAIT, || lab.all_ready())?;
+    // The records of releases before 0.3 hold no images. Their services name a tag, so today's image serves.
+    if release.contents() < Contents::LoadedImage {
+        lab.load_image()?;
+    }
+    populate::settle(lab)?;
 
-        if release.contents() >= Contents::Since0_4 {
-            since_0_4::check(&cluster)?;
-        }
-        Ok(())
-    })();
-    check(&cluster, result).with_context(|| release.commit())
+    let wanted = release.lines("stored.txt")?;
+    let found = surface::stored(lab)?;
+    let lost: Vec<&String> = wanted.difference(&found).collect();
+    ensure!(
+        lost.is_empty(),
+        "stored and not there, or changed: {lost:#?}"
+    );
+    let kept = fs::read_to_string(lab.node(1).data_dir().join(populate::KEPT))
+        .context("the volume's file")?;
+    ensure!(kept == populate::KEPT_TEXT, "the volume has {kept:?}");
+
+    let offered = release.lines("surface.txt")?;
+    ensure!(
+        offered.len() > 1000,
+        "only {} lines in surface.txt",
+        offered.len()
+    );
+    wait_until("everything is offered as before", WAIT, || {
+        let now = surface::of(lab)?;
+        let mut gone = surface::missing(&offered, &now);
+        gone.retain(|line| !CORRECTED.iter().any(|(start, _)| line.starts_with(start)));
+        ensure!(
+            gone.is_empty(),
+            "gone, although programs may use it (see docs/upgrades.md): {gone:#?}"
+        );
+        Ok(true)
+    })?;
+
+    if release.contents() >= Contents::Since0_4 {
+        since_0_4::check(lab)?;
+    }
+    Ok(())
 }
 
 mod central {
@@ -75,6 +76,6 @@ mod central {
     #[test]
     #[ignore = "needs root"]
     fn clusters_of_released_versions_continue_with_all_that_they_had() -> Result<()> {
-        Release::all()?.iter().try_for_each(open)
+        Release::all()?.iter().try_for_each(start_from_release)
     }
 }

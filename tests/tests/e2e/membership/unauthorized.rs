@@ -6,7 +6,7 @@ use std::net::{SocketAddr, TcpStream};
 
 use anyhow::{Context, Result, ensure};
 use shoal_tests::http;
-use shoal_tests::lab::{Driver, IMAGE, Lab, Node, PORT, repository};
+use shoal_tests::lab::{Driver, IMAGE, Lab, PORT, repository};
 use shoal_tests::wait::wait_until;
 
 use crate::intrusion_checks::{Before, MARKER, check_wire, listen, marked};
@@ -15,7 +15,7 @@ use crate::{PUBLISHED, START_WAIT, WAIT, check, cluster, intruder, wait_healthy}
 /// Number of repetitions of each kind of garbage, so that even a small memory leak becomes visible.
 const REPEATS: usize = 20;
 
-fn strangers(lab: &Lab) -> Result<()> {
+fn refuse_non_members(lab: &Lab) -> Result<()> {
     let capture = listen(lab)?;
     lab.nodes()
         .try_for_each(|node| node.start_and_wait(START_WAIT).map(|_| ()))?;
@@ -26,30 +26,27 @@ fn strangers(lab: &Lab) -> Result<()> {
 
     for index in [1, 2] {
         let address = SocketAddr::new(lab.node(index).address(), PORT);
-        garbage(lab, address)?;
+        send_garbage(lab, address)?;
         let refusals = intruder::intrude(lab.client_namespace(), address)?;
         println!("node {index} hung up on a libp2p client {refusals} times");
     }
-    tokens(lab, token.trim())?;
+    join_with_invalid_tokens(lab, token.trim())?;
+
     for before in before {
         before.check(lab)?;
     }
     wait_healthy(lab, 2, &[3, 4])?;
     check_wire(lab, capture, &[1, 2])?;
+
     // A node with the right token can still join.
     lab.node(4)
         .shoal()
         .ok(&["join", "--token", token.trim(), &seed(lab)])?;
-    let ready = || {
-        Ok(lab
-            .node(1)
-            .shoal()
-            .ok(&["node", "ls"])?
-            .matches("Ready")
-            .count()
-            == 3)
-    };
-    wait_until("the one with the right token is a member", WAIT, ready).map(|_| ())
+    wait_until("the one with the right token is a member", WAIT, || {
+        let nodes = lab.node(1).shoal().ok(&["node", "ls"])?;
+        Ok(nodes.matches("Ready").count() == 3)
+    })
+    .map(drop)
 }
 
 /// Creates a cluster of nodes 1 and 2 that runs a service with the marker in its spec. Returns the join token for
@@ -61,10 +58,12 @@ pub(crate) fn two_managers(lab: &Lab) -> Result<String> {
     lab.node(2)
         .shoal()
         .ok(&["join", "--token", manager.trim(), &seed(lab)])?;
+
     let archive = repository().join("target/demo/whoami.tar");
     first
         .shoal()
         .ok(&["image", "load", "-i", &archive.to_string_lossy(), "--all"])?;
+
     let ports = format!("{PUBLISHED}:80");
     let marked = marked();
     let mut args = vec![
@@ -80,14 +79,10 @@ pub(crate) fn two_managers(lab: &Lab) -> Result<String> {
     args.extend(marked.iter().map(String::as_str));
     args.push(IMAGE);
     first.shoal().ok(&args)?;
-    let has_marker = |node: Node<'_>| {
-        Ok(node
-            .shoal()
-            .ok(&["service", "inspect", "http"])?
-            .contains(MARKER))
-    };
+
     wait_until("the marker has crossed the wire", WAIT, || {
-        has_marker(lab.node(2))
+        let service = lab.node(2).shoal().ok(&["service", "inspect", "http"])?;
+        Ok(service.contains(MARKER))
     })?;
     first.shoal().ok(&["join-token", "-q", "worker"])
 }
@@ -96,7 +91,7 @@ pub(crate) fn seed(lab: &Lab) -> String {
     format!("{}:{PORT}", lab.node(1).address())
 }
 
-fn garbage(lab: &Lab, address: SocketAddr) -> Result<()> {
+fn send_garbage(lab: &Lab, address: SocketAddr) -> Result<()> {
     for (name, bytes) in [
         ("nothing", Vec::new()),
         ("HTTP", b"GET / HTTP/1.1\r\nHost: x\r\n\r\n".to_vec()),
@@ -114,7 +109,7 @@ fn garbage(lab: &Lab, address: SocketAddr) -> Result<()> {
     ] {
         for _ in 0..REPEATS {
             http::in_namespace(lab.client_namespace().as_deref(), || {
-                hung_up(address, &bytes)
+                send_until_closed(address, &bytes)
             })
             .with_context(|| name.to_owned())?;
         }
@@ -123,13 +118,15 @@ fn garbage(lab: &Lab, address: SocketAddr) -> Result<()> {
 }
 
 /// Sends bytes to a node's port and waits until the node closes the connection.
-fn hung_up(address: SocketAddr, bytes: &[u8]) -> Result<()> {
+fn send_until_closed(address: SocketAddr, bytes: &[u8]) -> Result<()> {
     let mut stream = TcpStream::connect_timeout(&address, START_WAIT)?;
     stream.set_read_timeout(Some(START_WAIT))?;
     stream.set_write_timeout(Some(START_WAIT))?;
+
     // The node may close the connection before it has read everything.
     let _ = stream.write_all(bytes);
     let _ = stream.shutdown(std::net::Shutdown::Write);
+
     let mut answer = [0; 4096];
     loop {
         match stream.read(&mut answer) {
@@ -142,11 +139,12 @@ fn hung_up(address: SocketAddr, bytes: &[u8]) -> Result<()> {
 }
 
 /// Tries to join with tokens that are invalid or belong to another cluster.
-fn tokens(lab: &Lab, token: &str) -> Result<()> {
+fn join_with_invalid_tokens(lab: &Lab, token: &str) -> Result<()> {
     let foreign = lab.node(3).shoal().ok(&["join-token", "-q", "manager"])?;
     let mut wrong = token.to_owned();
     let last = wrong.pop().context("empty token")?;
     wrong.push(if last == 'a' { 'b' } else { 'a' });
+
     for (name, token) in [
         ("a wrong secret", wrong.as_str()),
         ("another cluster's", foreign.trim()),
@@ -181,6 +179,6 @@ mod central {
     #[ignore = "needs root"]
     fn strangers_are_refused_and_leave_no_trace() -> Result<()> {
         let cluster = cluster(4, Driver::Embedded, |config| config.bare = true)?;
-        check(&cluster, strangers(&cluster))
+        check(&cluster, refuse_non_members(&cluster))
     }
 }

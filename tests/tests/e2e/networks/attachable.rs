@@ -107,7 +107,7 @@ fn join_networks(lab: &Lab, driver: Driver) -> Result<()> {
         ipv6::get(task, ipv6)? == "shop",
         "another container has its IPv6 address"
     );
-    shop.finds(&http)?;
+    shop.check_reaches(&http)?;
     let published = http::in_namespace(lab.client_namespace().as_deref(), || {
         http::get(SocketAddr::new(one.address(), PUBLISHED), "/", COMMAND_WAIT)
     })?;
@@ -206,7 +206,7 @@ fn keeps_its_address(
         task.get(shop.address)? == "shop",
         "it is not reached any more"
     );
-    shop.finds(http)?;
+    shop.check_reaches(http)?;
     let refused = docker(node, &["network", "rm", "closed", "skynet"])?;
     ensure!(
         refused.stderr.contains("in use by"),

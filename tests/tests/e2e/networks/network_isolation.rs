@@ -27,7 +27,7 @@ const FORGED: Ipv4Addr = Ipv4Addr::new(10, 79, 0, 99);
 /// Number of repetitions of a text on the wire, because a text that is split over two frames is not found.
 const REPEATS: usize = 50;
 
-fn keep(lab: &Lab) -> Result<()> {
+fn check_isolation(lab: &Lab) -> Result<()> {
     let shoal = lab.node(1).shoal();
     let create = [
         "network",
@@ -47,9 +47,11 @@ fn keep(lab: &Lab) -> Result<()> {
         "{warning}"
     );
     shoal.ok(&["network", "rm", "same"])?;
+
     shoal.ok(&[&create[..], &["10.79.0.0/24"]].concat())?;
     shoal.ok(&["network", "create", "-d", "overlay", "--internal", "inner"])?;
     shoal.ok(&["network", "create", "-d", "overlay", "outer"])?;
+
     let create = |name: &str, rest: &[&str]| {
         shoal.ok(&[&CREATE[..], &["--name", name], rest, &[IMAGE]].concat())
     };
@@ -90,9 +92,12 @@ fn keep(lab: &Lab) -> Result<()> {
     let open = wait_found(lab, "open", 1)?;
 
     http.values()
-        .try_for_each(|place| place.names(&http, &each))?;
-    http.values().try_for_each(|place| place.is_seen(&http))?;
-    http.values().try_for_each(|place| place.has_mtu("1300"))?;
+        .try_for_each(|place| place.check_names(&http, &each))?;
+    http.values()
+        .try_for_each(|place| place.check_source_address(&http))?;
+    http.values()
+        .try_for_each(|place| place.check_mtu("1300"))?;
+
     let other = SocketAddr::new(lab.node(2).address(), 2377);
     let reaches = |places: &BTreeMap<String, Place>, limit| {
         let namespace = places.values().next().map(|place| place.namespace.clone());
@@ -108,9 +113,10 @@ fn keep(lab: &Lab) -> Result<()> {
         !reaches(&shut, BLOCKED_AFTER)?,
         "a task of an internal network reaches other machines"
     );
+
     let places: Vec<&Place> = http.values().collect();
-    forges(places[0], places[1].address)?;
-    forges(places[1], places[0].address)?;
+    check_spoofing_is_blocked(places[0], places[1].address)?;
+    check_spoofing_is_blocked(places[1], places[0].address)?;
 
     let capture = listen(lab)?;
     for _ in 0..REPEATS {
@@ -127,14 +133,18 @@ impl Place {
     }
 
     /// Checks the size of packets that the user chose for the network.
-    fn has_mtu(&self, mtu: &str) -> Result<()> {
+    fn check_mtu(&self, mtu: &str) -> Result<()> {
         let link = output(&self.namespace, &["ip", "link", "show", "eth0"])?;
         ensure!(link.contains(&format!(" mtu {mtu} ")), "not {mtu}: {link}");
         Ok(())
     }
 
     /// Checks aliases, names of services without a virtual address, and names of tasks in both directions.
-    fn names(&self, http: &BTreeMap<String, Place>, each: &BTreeMap<String, Place>) -> Result<()> {
+    fn check_names(
+        &self,
+        http: &BTreeMap<String, Place>,
+        each: &BTreeMap<String, Place>,
+    ) -> Result<()> {
         let addresses = |of: &BTreeMap<String, Place>| {
             Some(
                 of.values()
@@ -154,6 +164,7 @@ impl Place {
             self.resolve("each")? == addresses(each),
             "a service without a virtual address is not found"
         );
+
         for (task, place) in http {
             let name =
                 http::in_namespace(Some(&self.namespace), || dns::name_of(place.address, WAIT))?;
@@ -172,38 +183,21 @@ impl Place {
 
     /// Checks that tasks see their client's address, whether they are called by their own address or by that of their
     /// service.
-    fn is_seen(&self, tasks: &BTreeMap<String, Place>) -> Result<()> {
-        let client = |address| -> Result<String> {
-            let seen = self
-                .request(address, "/client")?
-                .fields()
-                .remove("Client")
-                .context("no client")?;
-            Ok(seen
-                .rsplit_once(':')
-                .unwrap_or_default()
-                .0
-                .trim_matches(['[', ']'])
-                .trim_start_matches("::ffff:")
-                .to_owned())
-        };
+    fn check_source_address(&self, tasks: &BTreeMap<String, Place>) -> Result<()> {
         for place in tasks.values() {
-            let seen = client(place.address)?;
+            let seen = self.source_seen_by(place.address)?;
             ensure!(
                 seen == self.address.to_string(),
                 "{} is seen as {seen}",
                 self.address
             );
         }
-        let shared = *self
-            .resolve("http")?
-            .context("no virtual address")?
-            .first()
-            .context("no virtual address")?;
+
+        let shared = self.virtual_address("http")?;
         // One of the two tasks is the client itself. It sees its router's address in place of its own.
         let mut seen = BTreeSet::new();
         wait_until("both tasks answered at the virtual address", WAIT, || {
-            seen.insert(client(shared)?);
+            seen.insert(self.source_seen_by(shared)?);
             Ok(seen.len() == 2)
         })?;
         ensure!(
@@ -213,32 +207,50 @@ impl Place {
         );
         Ok(())
     }
+
+    /// Returns the source address that the task at `address` sees in a request from this container.
+    fn source_seen_by(&self, address: Ipv4Addr) -> Result<String> {
+        let seen = self
+            .request(address, "/client")?
+            .fields()
+            .remove("Client")
+            .context("no client")?;
+        Ok(seen
+            .rsplit_once(':')
+            .unwrap_or_default()
+            .0
+            .trim_matches(['[', ']'])
+            .trim_start_matches("::ffff:")
+            .to_owned())
+    }
 }
 
 /// Checks that packets with a forged source address are dropped.
-fn forges(place: &Place, to: Ipv4Addr) -> Result<()> {
+fn check_spoofing_is_blocked(place: &Place, to: Ipv4Addr) -> Result<()> {
     http::in_namespace(Some(&place.namespace), || {
         let added = Command::new("ip")
             .args(["addr", "add", &format!("{FORGED}/32"), "dev", "eth0"])
             .status()?;
         ensure!(added.success(), "no second address");
-        let connects = |from: Ipv4Addr, limit| -> Result<bool> {
-            let socket = socket(AddressFamily::INET, SocketType::STREAM, None)?;
-            set_socket_timeout(&socket, Timeout::Send, Some(limit))?;
-            bind(&socket, &SocketAddrV4::new(from, 0))?;
-            Ok(connect(&socket, &SocketAddrV4::new(to, 80)).is_ok())
-        };
+
         ensure!(
-            connects(place.address, WAIT)?,
+            can_connect(place.address, to, WAIT)?,
             "{to} does not answer {}",
             place.address
         );
         ensure!(
-            !connects(FORGED, BLOCKED_AFTER)?,
+            !can_connect(FORGED, to, BLOCKED_AFTER)?,
             "{to} answers an address that its asker does not have"
         );
         Ok(())
     })
+}
+
+fn can_connect(from: Ipv4Addr, to: Ipv4Addr, limit: Duration) -> Result<bool> {
+    let socket = socket(AddressFamily::INET, SocketType::STREAM, None)?;
+    set_socket_timeout(&socket, Timeout::Send, Some(limit))?;
+    bind(&socket, &SocketAddrV4::new(from, 0))?;
+    Ok(connect(&socket, &SocketAddrV4::new(to, 80)).is_ok())
 }
 
 mod central {
@@ -248,6 +260,6 @@ mod central {
     #[ignore = "needs root"]
     fn a_network_keeps_others_out() -> Result<()> {
         let cluster = formed(2)?;
-        check(&cluster, keep(&cluster))
+        check(&cluster, check_isolation(&cluster))
     }
 }

@@ -31,9 +31,9 @@ const SAMPLE_REQUESTS: usize = 50;
 const BETWEEN_REQUESTS: Duration = Duration::from_millis(15);
 
 /// Timeout of a DNS query. Names that no network has are looked up at the machine's servers, which may not answer.
-const QUESTION_MAX: Duration = Duration::from_secs(15);
+const DNS_WAIT: Duration = Duration::from_secs(15);
 
-fn talk(lab: &Lab) -> Result<()> {
+fn check_service_discovery(lab: &Lab) -> Result<()> {
     let shoal = lab.node(1).shoal();
     for network in ["skynet", "apart"] {
         shoal.ok(&["network", "create", "-d", "overlay", network])?;
@@ -60,12 +60,14 @@ fn talk(lab: &Lab) -> Result<()> {
         ]
         .concat())?;
     }
+
     let http = wait_found(lab, "http", 3)?;
     for (task, place) in &http {
         place
-            .finds(&http)
+            .check_reaches(&http)
             .with_context(|| format!("task {task} on node {}", place.node))?;
     }
+
     let shop = wait_found(lab, "shop", 1)?;
     let db = wait_found(lab, "db", 1)?;
     let shop = shop.values().next().context("no shop")?;
@@ -78,17 +80,15 @@ fn talk(lab: &Lab) -> Result<()> {
         shop.get(db.address).is_err(),
         "a task of another network answered"
     );
+
     // Each node with a container in a network reaches each task in it, and the answers find their way back.
     wait_until("all tasks are reached from everywhere", WAIT, || {
         shoal.ok(&["network", "check"]).map(|_| true)
     })?;
-    let own = *db
-        .resolve("db")?
-        .context("no virtual address")?
-        .first()
-        .context("no virtual address")?;
+    let own = db.virtual_address("db")?;
     db.get_within(own, WAIT)
         .context("the only task of a service asks for its own name")?;
+
     for node in lab.nodes() {
         let metrics = http::unix(&node.socket(), "GET", "/metrics", "", WAIT)?;
         let metrics = String::from_utf8_lossy(&metrics.body).into_owned();
@@ -104,6 +104,7 @@ fn talk(lab: &Lab) -> Result<()> {
             );
         }
     }
+
     wait_until(
         "all tasks are connected with their routers directly",
         WAIT,
@@ -114,17 +115,18 @@ fn talk(lab: &Lab) -> Result<()> {
                 .map(|are| !are.contains(&false))
         },
     )?;
-    repairs_networks(lab, &http)?;
-    outlives_daemons(lab, &http)?;
+
+    check_network_repair(lab, &http)?;
+    check_daemon_restarts(lab, &http)?;
     let http = if lab.config.driver == Driver::Docker {
-        outlives_an_engine(lab, &http)?
+        check_engine_restart(lab, &http)?
     } else {
         http
     };
     // The engine that was restarted may have run the shop.
     let shop = wait_found(lab, "shop", 1)?;
-    loses_a_node(lab, &http, shop.values().next().context("no shop")?)?;
-    leaves_nothing(lab)
+    check_node_loss(lab, &http, shop.values().next().context("no shop")?)?;
+    check_leave_removes_router(lab)
 }
 
 /// A container with its address in a network.
@@ -137,9 +139,13 @@ pub(crate) struct Place {
 impl Place {
     /// Returns the addresses of a name, or `None` if the name is unknown.
     pub(crate) fn resolve(&self, name: &str) -> Result<Option<BTreeSet<Ipv4Addr>>> {
-        let addresses =
-            http::in_namespace(Some(&self.namespace), || dns::resolve(name, QUESTION_MAX))?;
+        let addresses = http::in_namespace(Some(&self.namespace), || dns::resolve(name, DNS_WAIT))?;
         Ok((!addresses.is_empty()).then_some(addresses))
+    }
+
+    pub(crate) fn virtual_address(&self, service: &str) -> Result<Ipv4Addr> {
+        let addresses = self.resolve(service)?.unwrap_or_default();
+        addresses.first().copied().context("no virtual address")
     }
 
     /// Opens a UDP socket that is connected to an address.
@@ -165,7 +171,7 @@ impl Place {
 
     /// Checks that this container reaches all tasks of the service `http`, by their own addresses and by the virtual
     /// one.
-    pub(crate) fn finds(&self, tasks: &BTreeMap<String, Place>) -> Result<()> {
+    pub(crate) fn check_reaches(&self, tasks: &BTreeMap<String, Place>) -> Result<()> {
         let addresses = tasks.values().map(|place| place.address).collect();
         ensure!(
             self.resolve("tasks.http")? == Some(addresses),
@@ -179,6 +185,7 @@ impl Place {
                 place.address
             );
         }
+
         let shared = self
             .resolve("http")?
             .filter(|shared| shared.len() == 1)
@@ -188,6 +195,7 @@ impl Place {
             self.resolve("http.skynet")? == Some(BTreeSet::from([shared])),
             "the network's name changes the answer"
         );
+
         let mut left: BTreeSet<&String> = tasks.keys().collect();
         wait_until("each task answers at the virtual address", WAIT, || {
             left.remove(&self.get(shared)?);
@@ -297,14 +305,11 @@ fn is_direct(lab: &Lab, place: &Place) -> Result<bool> {
 }
 
 /// Interfaces and packet rules that somebody removes by hand come back, while tasks ask each other all the time.
-fn repairs_networks(lab: &Lab, http: &BTreeMap<String, Place>) -> Result<()> {
+fn check_network_repair(lab: &Lab, http: &BTreeMap<String, Place>) -> Result<()> {
     let victim = http.values().next().context("no task")?;
     let node = lab.node(victim.node);
-    let shared = *victim
-        .resolve("http")?
-        .context("no virtual address")?
-        .first()
-        .context("no virtual address")?;
+    let shared = victim.virtual_address("http")?;
+
     // The router's interfaces begin with `t` to other nodes, with `c` to containers and with `n` to an engine's
     // bridges.
     let links = "for link in $(ip -br link | grep -o '^[tcn][0-9a-z]*'); do ip link delete $link || exit 1; done";
@@ -312,6 +317,7 @@ fn repairs_networks(lab: &Lab, http: &BTreeMap<String, Place>) -> Result<()> {
         &router(node)?,
         &["sh", "-c", &format!("nft flush ruleset && {links}")],
     )?;
+
     // The engine's own rules stay, as it does not set them again.
     let family = if lab.config.driver == Driver::Docker {
         "bridge"
@@ -321,6 +327,7 @@ fn repairs_networks(lab: &Lab, http: &BTreeMap<String, Place>) -> Result<()> {
     let machine = node.namespace().context("no namespace")?;
     let table = format!("shoal-{}", &node.id()?[..8]);
     output(&machine, &["nft", "delete", "table", family, &table])?;
+
     let is_over = AtomicBool::new(false);
     let took = thread::scope(|scope| {
         for place in http.values() {
@@ -343,6 +350,7 @@ fn repairs_networks(lab: &Lab, http: &BTreeMap<String, Place>) -> Result<()> {
         is_over.store(true, Ordering::Relaxed);
         took
     })?;
+
     wait_until("the machine's own rules are back", WAIT, || {
         output(&machine, &["nft", "list", "table", family, &table]).map(|_| true)
     })?;
@@ -350,16 +358,18 @@ fn repairs_networks(lab: &Lab, http: &BTreeMap<String, Place>) -> Result<()> {
         "the networks of node {} were repaired after {took:?}",
         node.index
     );
-    http.values().try_for_each(|place| place.finds(http))
+    http.values()
+        .try_for_each(|place| place.check_reaches(http))
 }
 
 /// A restarted daemon adopts its tasks with their addresses, and answers their DNS queries again.
-fn outlives_daemons(lab: &Lab, http: &BTreeMap<String, Place>) -> Result<()> {
+fn check_daemon_restarts(lab: &Lab, http: &BTreeMap<String, Place>) -> Result<()> {
     for node in lab.nodes() {
         node.kill_daemon()?;
         node.start_and_wait(START_WAIT)?;
     }
     wait_until("all nodes are ready", WAIT, || lab.all_ready())?;
+
     let again = wait_found(lab, "http", 3)?;
     let places = |tasks: &BTreeMap<String, Place>| {
         tasks
@@ -368,12 +378,14 @@ fn outlives_daemons(lab: &Lab, http: &BTreeMap<String, Place>) -> Result<()> {
             .collect::<Vec<_>>()
     };
     ensure!(places(&again) == places(http), "tasks or addresses changed");
-    again.values().try_for_each(|place| place.finds(&again))
+    again
+        .values()
+        .try_for_each(|place| place.check_reaches(&again))
 }
 
 /// While a node's engine restarts, requests go to the other nodes: those that fail begin within one second. Then the
 /// node's tasks are back. Returns all tasks.
-fn outlives_an_engine(
+fn check_engine_restart(
     lab: &Lab,
     http: &BTreeMap<String, Place>,
 ) -> Result<BTreeMap<String, Place>> {
@@ -382,11 +394,7 @@ fn outlives_an_engine(
         .values()
         .find(|place| place.node != victim)
         .context("all run on one node")?;
-    let shared = *client
-        .resolve("http")?
-        .context("no virtual address")?
-        .first()
-        .context("no virtual address")?;
+    let shared = client.virtual_address("http")?;
     let is_over = AtomicBool::new(false);
     let stopped = Instant::now();
     let (failed, found) = thread::scope(|scope| {
@@ -426,24 +434,22 @@ fn outlives_an_engine(
 
 /// After the death of a node, names no longer lead to its tasks and new connections do not go to them. Datagrams of
 /// a client that went there reach another task, although the client's port stays the same.
-fn loses_a_node(lab: &Lab, http: &BTreeMap<String, Place>, shop: &Place) -> Result<()> {
+fn check_node_loss(lab: &Lab, http: &BTreeMap<String, Place>, shop: &Place) -> Result<()> {
     lab.node(1)
         .shoal()
         .ok(&["service", "update", "--detach", "--patience", "0s", "http"])?;
-    let shared = *shop
-        .resolve("http")?
-        .context("no virtual address")?
-        .first()
-        .context("no virtual address")?;
-    let mut led_away = None;
+    let shared = shop.virtual_address("http")?;
+
+    let mut remote_flow = None;
     wait_until("datagrams go to another node", WAIT, || {
         let socket = shop.socket(shared)?;
         let task = round_trip(&socket).context("no task answered a datagram")?;
         let node = http.get(&task).context("an unknown task answered")?.node;
-        led_away = Some((node, socket)).filter(|(node, _)| *node != shop.node);
-        Ok(led_away.is_some())
+        remote_flow = Some((node, socket)).filter(|(node, _)| *node != shop.node);
+        Ok(remote_flow.is_some())
     })?;
-    let (victim, socket) = led_away.context("all run on one node")?;
+    let (victim, socket) = remote_flow.context("all run on one node")?;
+
     lab.node(victim).crash()?;
     let lost: BTreeSet<&String> = http
         .iter()
@@ -455,6 +461,7 @@ fn loses_a_node(lab: &Lab, http: &BTreeMap<String, Place>, shop: &Place) -> Resu
         WAIT,
         || Ok(round_trip(&socket).is_some_and(|task| !lost.contains(&task))),
     )?;
+
     let left = wait_found(lab, "http", 3)?;
     ensure!(
         left.keys().all(|task| !lost.contains(task)),
@@ -462,7 +469,7 @@ fn loses_a_node(lab: &Lab, http: &BTreeMap<String, Place>, shop: &Place) -> Resu
     );
 
     wait_until("the client reaches the current tasks", WAIT, || {
-        shop.finds(&left).map(|()| true)
+        shop.check_reaches(&left).map(|()| true)
     })?;
     for _ in 0..SAMPLE_REQUESTS {
         let task = shop
@@ -485,7 +492,7 @@ fn round_trip(socket: &UdpSocket) -> Option<String> {
 }
 
 /// A node that leaves the cluster removes its router.
-fn leaves_nothing(lab: &Lab) -> Result<()> {
+fn check_leave_removes_router(lab: &Lab) -> Result<()> {
     let node = lab.running().last().context("no node runs")?;
     let router = router(node)?;
     ensure!(
@@ -505,7 +512,7 @@ mod central {
     #[ignore = "needs root"]
     fn services_find_each_other_by_name() -> Result<()> {
         let cluster = formed(3)?;
-        check(&cluster, talk(&cluster))
+        check(&cluster, check_service_discovery(&cluster))
     }
 }
 
@@ -518,6 +525,6 @@ mod twin {
         let cluster = cluster(3, Driver::Docker, |_| {})?;
         cluster.form()?;
         cluster.load_image()?;
-        check(&cluster, talk(&cluster))
+        check(&cluster, check_service_discovery(&cluster))
     }
 }

@@ -40,13 +40,14 @@ fn taken_port(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-fn one_port(lab: &Lab) -> Result<()> {
+fn publish_port_twice(lab: &Lab) -> Result<()> {
     serve(lab, 2)?;
     wait_until(
         "each task's connections are counted, and all of them",
         WAIT,
-        || counted(lab),
+        || connection_metrics_add_up(lab),
     )?;
+
     let ports = format!("{PUBLISHED}:80");
     let args = [
         "service", "create", "--detach", "--name", "second", "-p", &ports, IMAGE,
@@ -63,9 +64,10 @@ fn one_port(lab: &Lab) -> Result<()> {
 
 /// Returns true if the node's metrics attribute all connections to the two tasks. Each must have had some, and none may
 /// be open.
-fn counted(lab: &Lab) -> Result<bool> {
+fn connection_metrics_add_up(lab: &Lab) -> Result<bool> {
     let answer = http::unix(&lab.node(1).socket(), "GET", "/metrics", "", WAIT)?;
     let text = String::from_utf8_lossy(&answer.body).into_owned();
+
     let port = format!("port=\"{PUBLISHED}\",protocol=\"tcp\"");
     // The values of one metric for the port, each with its other labels.
     let of_port = |family: &str| -> Vec<(String, u64)> {
@@ -83,8 +85,9 @@ fn counted(lab: &Lab) -> Result<bool> {
             .map(|(_, value)| value)
             .sum::<u64>()
     };
+
     let tasks = of_port("backend_connections_total");
-    let each = |name: &str| {
+    let was_reached = |name: &str| {
         tasks
             .iter()
             .any(|(labels, value)| labels.contains(name) && *value > 0)
@@ -92,7 +95,8 @@ fn counted(lab: &Lab) -> Result<bool> {
     let accepted = sum("connections_total");
     let given_up = sum("given_up_total");
     let reached = sum("backend_connections_total");
-    let are_all = tasks.len() == 2 && each("name=\"http.1\"") && each("name=\"http.2\"");
+    let are_all =
+        tasks.len() == 2 && was_reached("name=\"http.1\"") && was_reached("name=\"http.2\"");
     if are_all
         && reached == sum("connected_total")
         && reached == accepted - given_up
@@ -110,6 +114,6 @@ mod central {
     #[ignore = "needs root"]
     fn two_services_cannot_publish_one_port() -> Result<()> {
         let cluster = formed(1)?;
-        check(&cluster, one_port(&cluster))
+        check(&cluster, publish_port_twice(&cluster))
     }
 }

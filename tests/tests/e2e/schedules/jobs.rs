@@ -10,7 +10,7 @@ use shoal_tests::wait::wait_until;
 
 use crate::{WAIT, check, formed, load_busybox};
 
-fn scheduled(lab: &Lab) -> Result<()> {
+fn run_scheduled_job(lab: &Lab) -> Result<()> {
     let shoal = lab.node(1).shoal();
     let image = load_busybox(lab)?;
     let file = lab.node(1).dir().join("compose.yml");
@@ -35,7 +35,6 @@ volumes: {{files: }}
         fs::write(&file, compose)?;
         shoal.run(&["stack", "deploy", "-c", &file.to_string_lossy(), "app"])
     };
-    let last_run = || anyhow::Ok(text(&shoal.json(&["service", "ls"])?[0], "LastRun").to_owned());
 
     let refused = deploy("30 25 * * *", 3)?;
     ensure!(
@@ -44,6 +43,7 @@ volumes: {{files: }}
             && refused.stdout.is_empty(),
         "{refused:?}"
     );
+
     let deployed = deploy("30 2 29 2 *", 3)?;
     ensure!(
         deployed.code == 0 && deployed.stderr.contains("-02-29 02:30:00 JST"),
@@ -54,14 +54,15 @@ volumes: {{files: }}
             .success()?
             .contains("nothing to change")
     );
-    ensure!(last_run()? == "Never" && shoal.json(&["service", "ps", "app_job"])?.is_empty());
+    ensure!(last_run(lab)? == "Never" && shoal.json(&["service", "ps", "app_job"])?.is_empty());
 
     let failed = shoal.run(&["service", "run", "app_job"])?;
     ensure!(
         failed.code == 1 && failed.stderr.contains("non-zero exit (3)"),
         "{failed:?}"
     );
-    ensure!(last_run()?.starts_with("Failed "));
+    ensure!(last_run(lab)?.starts_with("Failed "));
+
     let status = shoal.run(&["status"])?;
     ensure!(status.code == 1, "{status:?}");
     let task = status
@@ -70,6 +71,7 @@ volumes: {{files: }}
         .nth(1)
         .and_then(|rest| rest.split('\'').next());
     let task = task.context("status does not name the log")?;
+
     let metrics =
         String::from_utf8(http::unix(&lab.node(1).socket(), "GET", "/metrics", "", WAIT)?.body)?;
     for series in [
@@ -82,7 +84,7 @@ volumes: {{files: }}
     shoal.ok(&["swarm", "update", "--task-history-limit", "1"])?;
     deploy("*/3 * * * * *", 0)?.success()?;
     wait_until("a scheduled run succeeds", WAIT, || {
-        Ok(last_run()?.starts_with("Complete "))
+        Ok(last_run(lab)?.starts_with("Complete "))
     })?;
     shoal.ok(&["status", "--services"])?;
     ensure!(
@@ -92,6 +94,11 @@ volumes: {{files: }}
     Ok(())
 }
 
+fn last_run(lab: &Lab) -> Result<String> {
+    let services = lab.node(1).shoal().json(&["service", "ls"])?;
+    Ok(text(&services[0], "LastRun").to_owned())
+}
+
 mod story {
     use super::*;
 
@@ -99,6 +106,6 @@ mod story {
     #[ignore = "needs root"]
     fn a_job_runs_by_its_schedule_or_a_command_and_its_failure_shows() -> Result<()> {
         let cluster = formed(1)?;
-        check(&cluster, scheduled(&cluster))
+        check(&cluster, run_scheduled_job(&cluster))
     }
 }

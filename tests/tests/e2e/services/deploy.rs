@@ -63,13 +63,6 @@ fn take_turns(lab: &Lab) -> Result<()> {
             .current_dir(&dir);
         shoal_tests::shoal::run(deploy, WAIT)?.success()
     };
-    let tasks = || -> Result<BTreeSet<String>> {
-        Ok(shoal
-            .json(&["stack", "ps", "st"])?
-            .iter()
-            .map(|task| text(task, "ID").to_owned())
-            .collect())
-    };
     docker()?;
     // The fourth service wants a worker, which is not there.
     wait_until("three services run", WAIT, || {
@@ -80,7 +73,7 @@ fn take_turns(lab: &Lab) -> Result<()> {
             .count()
             == 3)
     })?;
-    let before = tasks()?;
+    let before = task_ids(lab)?;
     for turn in ["docker", "shoal", "docker again"] {
         let planned = shoal.ok(&["stack", "deploy", "--dry-run", "-c", &file, "st"])?;
         ensure!(planned == "nothing to change\n", "after {turn}: {planned}");
@@ -90,8 +83,19 @@ fn take_turns(lab: &Lab) -> Result<()> {
             docker()?;
         }
     }
-    ensure!(tasks()? == before, "tasks were replaced without a change");
+    ensure!(
+        task_ids(lab)? == before,
+        "tasks were replaced without a change"
+    );
     Ok(())
+}
+
+fn task_ids(lab: &Lab) -> Result<BTreeSet<String>> {
+    let tasks = lab.node(1).shoal().json(&["stack", "ps", "st"])?;
+    Ok(tasks
+        .iter()
+        .map(|task| text(task, "ID").to_owned())
+        .collect())
 }
 
 fn life_cycle(lab: &Lab) -> Result<()> {
@@ -105,13 +109,6 @@ fn life_cycle(lab: &Lab) -> Result<()> {
     let deploy = |flags: &[&str]| {
         shoal.ok(&[&["stack", "deploy", "-c", &file][..], flags, &["st"]].concat())
     };
-    let tasks = || -> Result<BTreeSet<String>> {
-        Ok(shoal
-            .json(&["stack", "ps", "st"])?
-            .iter()
-            .map(|task| text(task, "ID").to_owned())
-            .collect())
-    };
 
     let planned = deploy(&["--dry-run"])?;
     ensure!(
@@ -124,6 +121,7 @@ fn life_cycle(lab: &Lab) -> Result<()> {
             .is_empty(),
         "a dry run creates nothing"
     );
+
     let output = deploy(&[])?;
     let lines: Vec<&str> = output.lines().collect();
     let want = [
@@ -149,10 +147,14 @@ fn life_cycle(lab: &Lab) -> Result<()> {
     ensure!(spec.contains("FROM_FILE=7"), "{spec}");
 
     // The same file changes nothing, and another one what it says.
-    let before = tasks()?;
+    let before = task_ids(lab)?;
     ensure!(deploy(&["--dry-run"])? == "nothing to change\n");
     deploy(&["--detach=false", "--quiet"])?;
-    ensure!(tasks()? == before, "tasks were replaced without a change");
+    ensure!(
+        task_ids(lab)? == before,
+        "tasks were replaced without a change"
+    );
+
     let lines = FILE.lines().filter(|line| !line.starts_with("  late:"));
     fs::write(
         &path,
@@ -167,6 +169,7 @@ fn life_cycle(lab: &Lab) -> Result<()> {
             == "update service st_web: Mode.Replicated.Replicas: 2 -> 3\nremove service st_late\n",
         "{planned}"
     );
+
     deploy(&["--prune"])?;
     let services = shoal.ok(&[
         "stack",
@@ -180,7 +183,7 @@ fn life_cycle(lab: &Lab) -> Result<()> {
         "{services}"
     );
     ensure!(
-        before.intersection(&tasks()?).count() >= 2,
+        before.intersection(&task_ids(lab)?).count() >= 2,
         "tasks were replaced by a change of their number"
     );
     ensure!(shoal.ok(&["stack", "ls", "--format", "{{.Name}} {{.Services}}"])? == "st 2\n");

@@ -75,7 +75,7 @@ fn drained(lab: &Lab) -> Result<()> {
 /// Requests per second.
 const RATE: u32 = 500;
 
-fn moved(lab: &Lab) -> Result<()> {
+fn drain_and_scale_under_load(lab: &Lab) -> Result<()> {
     serve(lab, 1)?;
     lab.node(1)
         .shoal()
@@ -86,6 +86,7 @@ fn moved(lab: &Lab) -> Result<()> {
         .context("no node runs the task")?;
     let id = node.id()?;
     let shoal = lab.node(1).shoal();
+
     let load = Load::start(lab, &[1, 2, 3], PUBLISHED, RATE);
     shoal.ok(&["node", "update", "--availability", "drain", &id])?;
     wait_until("the node is empty", WAIT, || Ok(node.tasks().is_empty()))?;
@@ -235,6 +236,6 @@ mod central {
     #[ignore = "needs root"]
     fn tasks_are_moved_and_scaled_away_without_loss() -> Result<()> {
         let cluster = formed(3)?;
-        check(&cluster, moved(&cluster))
+        check(&cluster, drain_and_scale_under_load(&cluster))
     }
 }

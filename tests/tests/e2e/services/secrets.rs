@@ -24,9 +24,10 @@ use crate::{PUBLISHED, START_WAIT, WAIT, check, formed_with_roles, wait_healthy}
 /// Number of markers in the secret. A marker that is split over two frames or two pages of a file is not found.
 const REPEATS: usize = 200;
 
-fn secrets(lab: &Lab) -> Result<()> {
+fn check_secret_delivery(lab: &Lab) -> Result<()> {
     let capture = listen(lab)?;
-    let secret = create(lab)?;
+    let secret = create_secret_and_configs(lab)?;
+
     let ports = format!("{PUBLISHED}:80");
     let target = "source=sec1,target=key,uid=33,gid=34,mode=0400";
     let args = [
@@ -64,8 +65,9 @@ fn secrets(lab: &Lab) -> Result<()> {
         .shoal()
         .ok(&[&args[..], &files[..], &templates[..]].concat())?;
     wait_healthy(lab, 2, &[])?;
+
     check_files(lab)?;
-    in_use(lab)?;
+    check_removal_is_refused(lab)?;
     check_wire(lab, capture, &[1, 2, 3, 4, 5])?;
     for node in lab.nodes() {
         nowhere_on_disk(node)?;
@@ -105,11 +107,11 @@ fn secrets(lab: &Lab) -> Result<()> {
         );
     }
     check_files(lab)?;
-    a_thief(lab, secret)
+    request_secret_of_other_tasks(lab, secret)
 }
 
 /// Creates the secret and the configs on one manager. Returns the secret's identifier.
-fn create(lab: &Lab) -> Result<ObjectId> {
+fn create_secret_and_configs(lab: &Lab) -> Result<ObjectId> {
     let shoal = lab.node(1).shoal();
     let directory = tempfile::tempdir()?;
     let file = |name: &str| directory.path().join(name).to_string_lossy().into_owned();
@@ -120,10 +122,12 @@ fn create(lab: &Lab) -> Result<ObjectId> {
         "{{.Service.Name}} {{env \"SHOAL_TASK_SLOT\"}} {{config \"/etc/app.conf\"}}{{secret \"key\"}}",
     )?;
     fs::write(file("bad"), "{{")?;
+
     let id = shoal.ok(&["secret", "create", "--label", "a=b", "sec1", &file("s")])?;
     shoal.ok(&["config", "create", "con1", &file("c")])?;
     let golang = ["config", "create", "--template-driver", "golang"];
     shoal.ok(&[&golang[..], &["con2", &file("t")]].concat())?;
+
     let bad = shoal.run(&[&golang[..], &["con3", &file("bad")]].concat())?;
     ensure!(
         bad.code == 1
@@ -137,6 +141,7 @@ fn create(lab: &Lab) -> Result<ObjectId> {
         again.code == 1 && again.stderr.contains("secret sec1 already exists"),
         "{again:?}"
     );
+
     for node in lab.nodes() {
         let seen = || Ok(node.shoal().run(&["secret", "inspect", "sec1"])?.code == 0);
         wait_until(&format!("node {} knows the secret", node.index), WAIT, seen)?;
@@ -162,18 +167,21 @@ fn check_templates(node: &Node, pid: i32) -> Result<()> {
             .next()
             .with_context(|| format!("no {name} in {environment}"))
     };
+
     let slot = variable("SHOAL_TASK_SLOT")?;
     let task = variable("SHOAL_TASK_ID")?;
     ensure!(
         variable("WHO")? == format!("http.{slot}.{task} linux"),
         "{environment}"
     );
+
     let hostname = fs::read_to_string(format!("/proc/{pid}/root/etc/hostname"))?;
     ensure!(
         hostname.trim() == format!("{}-{slot}", variable("SHOAL_NODE_HOSTNAME")?),
         "{hostname} on node {}",
         node.index
     );
+
     let filled = fs::read_to_string(format!("/proc/{pid}/root/etc/filled"))?;
     ensure!(
         filled
@@ -200,8 +208,10 @@ fn check_files(lab: &Lab) -> Result<()> {
                 (status.uid(), status.gid(), status.mode() & 0o7777) == (33, 34, 0o400),
                 "{status:?}"
             );
+
             ensure!(fs::read_to_string(path("/etc/app.conf"))? == "conf=1\n");
             check_templates(&node, *pid)?;
+
             let mounts = fs::read_to_string(format!("/proc/{pid}/mounts"))?;
             let mount = mounts
                 .lines()
@@ -213,6 +223,7 @@ fn check_files(lab: &Lab) -> Result<()> {
             );
             count += 1;
         }
+
         let id = node.id()?;
         let left = shoal_containers::driver::secrets::directories(&id);
         ensure!(left.is_empty(), "{left:?} were left");
@@ -221,7 +232,7 @@ fn check_files(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-fn in_use(lab: &Lab) -> Result<()> {
+fn check_removal_is_refused(lab: &Lab) -> Result<()> {
     for (kind, name) in [("secret", "sec1"), ("config", "con1")] {
         let output = lab.node(3).shoal().run(&[kind, "rm", name])?;
         let want = format!("{kind} '{name}' is in use by the following service: http");
@@ -260,35 +271,21 @@ pub(crate) fn nowhere_on_disk(node: Node<'_>) -> Result<()> {
 
 /// A worker requests a secret for tasks that are not its own. Its certificate is valid, but it must get the secret only
 /// for its own task.
-fn a_thief(lab: &Lab, secret: ObjectId) -> Result<()> {
-    let thief = lab.node(5);
+fn request_secret_of_other_tasks(lab: &Lab, secret: ObjectId) -> Result<()> {
+    let worker = lab.node(5);
     let manager = lab.node(2);
-    let task_of = |node: Node<'_>| -> Result<TaskId> {
-        let tasks = manager.shoal().json(&[
-            "service",
-            "ps",
-            "--no-trunc",
-            "--filter",
-            "desired-state=running",
-            "http",
-        ])?;
-        let host = format!("n{}", node.index);
-        let task = tasks
-            .iter()
-            .find(|task| text(task, "Node") == host)
-            .context("no task there")?;
-        Ok(text(task, "ID").parse()?)
-    };
-    let own = task_of(thief)?;
-    let others = task_of(lab.node(4))?;
-    thief.stop()?;
-    let (store, loaded) = disk::open(&thief.data_dir())?;
+    let own = task_on(manager, worker)?;
+    let others = task_on(manager, lab.node(4))?;
+
+    worker.stop()?;
+    let (store, loaded) = disk::open(&worker.data_dir())?;
     let key = NodeKey::from_bytes(loaded.identity.as_deref().context("no key")?)?;
     let membership = Membership::from_bytes(loaded.cluster.as_deref().context("no membership")?)?;
     let manager_id = manager.id()?.parse()?;
     let to = SocketAddr::new(manager.address(), PORT);
-    let listen = SocketAddr::new(thief.address(), 0);
-    http::in_namespace(thief.namespace().as_deref(), || {
+    let listen = SocketAddr::new(worker.address(), 0);
+
+    http::in_namespace(worker.namespace().as_deref(), || {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()?;
@@ -304,6 +301,7 @@ fn a_thief(lab: &Lab, secret: ObjectId) -> Result<()> {
             };
             let swarm = transport::spawn(config, sender).await?;
             swarm.set_peers(BTreeMap::from([(manager_id, vec![to])]));
+
             let up = async {
                 loop {
                     match events.recv().await {
@@ -317,6 +315,7 @@ fn a_thief(lab: &Lab, secret: ObjectId) -> Result<()> {
             };
             tokio::time::timeout(WAIT, up).await.context("no link")??;
             tokio::spawn(async move { while events.recv().await.is_some() {} });
+
             for (name, task) in [
                 ("another node's task", others),
                 ("no task at all", TaskId(7)),
@@ -337,6 +336,7 @@ fn a_thief(lab: &Lab, secret: ObjectId) -> Result<()> {
                 matches!(other, Err(SecretError::Withheld(AccessError::Refused(_)))),
                 "{other:?}"
             );
+
             // This request is valid, which proves that the others were not refused for another reason.
             let given = swarm
                 .secret(manager_id, own, SecretKind::Secret(secret))
@@ -349,6 +349,24 @@ fn a_thief(lab: &Lab, secret: ObjectId) -> Result<()> {
             Ok(())
         })
     })
+}
+
+/// Returns the task of `http` that should run on `node`, according to `manager`.
+fn task_on(manager: Node<'_>, node: Node<'_>) -> Result<TaskId> {
+    let tasks = manager.shoal().json(&[
+        "service",
+        "ps",
+        "--no-trunc",
+        "--filter",
+        "desired-state=running",
+        "http",
+    ])?;
+    let host = format!("n{}", node.index);
+    let task = tasks
+        .iter()
+        .find(|task| text(task, "Node") == host)
+        .context("no task there")?;
+    Ok(text(task, "ID").parse()?)
 }
 
 pub(crate) fn wall() -> WallTime {
@@ -366,6 +384,6 @@ mod central {
     #[ignore = "needs root"]
     fn secrets_reach_the_tasks_that_use_them_and_nobody_else() -> Result<()> {
         let cluster = formed_with_roles(5)?;
-        check(&cluster, secrets(&cluster))
+        check(&cluster, check_secret_delivery(&cluster))
     }
 }

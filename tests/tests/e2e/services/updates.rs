@@ -6,8 +6,9 @@ use shoal_tests::shoal::text;
 
 use crate::{WAIT, check, formed, serve, wait_healthy};
 
-fn rolled_back(lab: &Lab) -> Result<()> {
+fn update_to_missing_image(lab: &Lab) -> Result<()> {
     serve(lab, 3)?;
+
     let quick = [
         "--update-monitor",
         "1s",
@@ -45,6 +46,7 @@ fn rolled_back(lab: &Lab) -> Result<()> {
         "{}",
         output.stderr
     );
+
     let state = lab.node(3).shoal().ok(&[
         "service",
         "inspect",
@@ -53,6 +55,7 @@ fn rolled_back(lab: &Lab) -> Result<()> {
         "http",
     ])?;
     ensure!(state.trim() == "rollback_completed", "{state}");
+
     wait_healthy(lab, 3, &[])?;
     let rows = lab.node(1).shoal().json(&[
         "service",
@@ -63,6 +66,7 @@ fn rolled_back(lab: &Lab) -> Result<()> {
     ])?;
     let images: Vec<&str> = rows.iter().map(|row| text(row, "Image")).collect();
     ensure!(images == [IMAGE; 3], "{images:?}");
+
     // There is nothing further back: the version that failed is forgotten.
     let output = lab
         .node(1)
@@ -80,6 +84,6 @@ mod central {
     #[ignore = "needs root"]
     fn a_failed_update_is_rolled_back() -> Result<()> {
         let cluster = formed(3)?;
-        check(&cluster, rolled_back(&cluster))
+        check(&cluster, update_to_missing_image(&cluster))
     }
 }

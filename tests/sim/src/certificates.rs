@@ -16,7 +16,7 @@ use shoal_protocol::token::{Role, RoleGrant};
 use shoal_protocol::value::ClusterObject;
 use shoal_protocol::{NodeId, Now, Time, WallTime};
 
-use super::{HostEvent, Sim};
+use super::{HostEvent, Sim, Situation};
 
 /// Interval at which two nodes dial each other again if one did not admit the other.
 const DIAL_AGAIN_AFTER: Duration = Duration::from_secs(1);
@@ -274,7 +274,7 @@ impl Sim {
         };
         let is_admitted = admits(a, b) && admits(b, a);
         if !is_admitted {
-            self.counts.strangers += 1;
+            self.cover(Situation::ConnectionRefused);
             self.refused
                 .insert((a.min(b), a.max(b)), self.now + DIAL_AGAIN_AFTER);
             self.notify_if_removed(a, b);

@@ -1,5 +1,5 @@
 //! Clusters whose wall clocks are wrong by an hour to 30 years: at boot or while the daemons run, on one machine or on
-//! all, while keys are replaced. Once the clocks are right, the cluster has to be whole again soon.
+//! all, while keys are replaced. Once the clocks are right, the cluster has to recover soon.
 
 use std::time::Duration;
 
@@ -7,64 +7,50 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use shoal_protocol::write::Write;
 
-use super::{Counts, Options, Sim};
+use super::{Options, Report, Sim, Situation};
 
-/// Time after which a cluster has to be whole once all clocks are right.
-pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const REQUIRED: &[Situation] =
+    &[Situation::StartedWithWrongClock, Situation::KeysRotated];
+
+/// Time after which a cluster has to be fully connected once all clocks are right.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Hours in 30 years.
 const HOURS_MAX: f64 = 262_980.0;
 
-/// The result of a run.
-#[derive(Debug, Default)]
-pub struct Outcome {
-    /// Kind and description of each failure.
-    pub violations: Vec<(&'static str, String)>,
-    /// Number of faults of each kind.
-    pub counts: Counts,
-    /// Time until the cluster was whole after the clocks were right.
-    pub whole_after: Duration,
-}
-
-/// Runs one seed to its end.
-pub fn run(seed: u64) -> Outcome {
-    let mut random = StdRng::seed_from_u64(seed ^ 0xc10c);
-    let mut sim = Sim::new(Options::new(seed, 3 + (seed % 4) as usize));
+pub(crate) fn run(options: Options) -> Report {
+    let mut random = StdRng::seed_from_u64(options.seed ^ 0xc10c);
+    let mut sim = Sim::new(options);
     for _ in 0..random.random_range(3..9) {
         inject_fault(&mut sim, &mut random);
         sim.run_for(Duration::from_millis(random.random_range(0..20_000)));
     }
-    (0..sim.len()).for_each(|at| sim.set_time_of_day(at, 0));
+
+    set_all_clocks(&mut sim, 0);
     sim.end_faults();
-    let right = sim.now().time;
-    let is_whole = sim.run_until(RECOVERY_TIMEOUT, |sim| why_disconnected(sim).is_none());
-    let mut outcome = Outcome {
-        counts: sim.counts,
-        whole_after: sim.now().time.since(right),
-        ..Outcome::default()
-    };
-    if let Some(why) = why_disconnected(&sim).filter(|_| !is_whole) {
-        outcome.violations.push(("parted", why));
+    sim.converge(RECOVERY_TIMEOUT, why_disconnected);
+    sim.report
+}
+
+fn set_all_clocks(sim: &mut Sim, hours: i64) {
+    for at in 0..sim.len() {
+        sim.set_time_of_day(at, hours);
     }
-    outcome
-        .violations
-        .extend(sim.violations().iter().map(|text| ("lease", text.clone())));
-    outcome
 }
 
 /// Draws by how many hours a clock is wrong.
-fn wrong(random: &mut StdRng) -> i64 {
+fn draw_offset(random: &mut StdRng) -> i64 {
     let hours = HOURS_MAX.powf(random.random()) as i64;
     if random.random() { hours } else { -hours }
 }
 
 fn inject_fault(sim: &mut Sim, random: &mut StdRng) {
     let at = random.random_range(0..sim.len());
-    let hours = wrong(random);
+    let hours = draw_offset(random);
     match random.random_range(0..10) {
         0 | 1 => sim.set_time_of_day(at, hours),
-        2 => (0..sim.len()).for_each(|at| sim.set_time_of_day(at, hours)),
-        3 => (0..sim.len()).for_each(|at| sim.set_time_of_day(at, wrong(random))),
+        2 => set_all_clocks(sim, hours),
+        3 => (0..sim.len()).for_each(|at| sim.set_time_of_day(at, draw_offset(random))),
         4 => sim.set_time_of_day(at, 0),
         // A machine boots, perhaps with another time.
         5 | 6 => {
@@ -78,16 +64,11 @@ fn inject_fault(sim: &mut Sim, random: &mut StdRng) {
             sim.start(at);
         }
         7 => {
-            let all = 0..sim.len();
-            all.clone()
-                .filter(|at| sim.hosts()[*at].is_running())
-                .collect::<Vec<_>>()
-                .into_iter()
-                .for_each(|at| sim.crash_machine(at));
+            sim.crash_all();
             if random.random() {
-                all.clone().for_each(|at| sim.set_time_of_day(at, hours));
+                set_all_clocks(sim, hours);
             }
-            all.for_each(|at| sim.start(at));
+            (0..sim.len()).for_each(|at| sim.start(at));
         }
         // A machine is off for a while, or comes back.
         8 if sim.hosts()[at].is_running() => sim.crash_machine(at),
@@ -113,7 +94,7 @@ fn replace_keys(sim: &mut Sim, at: usize) {
     }
 }
 
-/// Returns why the cluster is not whole; `None` if it is.
+/// Returns why the cluster is not fully connected; `None` if it is.
 fn why_disconnected(sim: &Sim) -> Option<String> {
     let newest = sim
         .hosts()
@@ -121,6 +102,7 @@ fn why_disconnected(sim: &Sim) -> Option<String> {
         .filter_map(|host| host.control()?.store().cluster())
         .map(|it| it.key_generation)
         .max()?;
+
     sim.hosts().iter().enumerate().find_map(|(at, host)| {
         let Some(control) = host.control() else {
             return Some(format!("node {at} is down"));

@@ -27,6 +27,17 @@ impl Sim {
         );
     }
 
+    /// Ends a container, and tells the daemon, unless it has ended before.
+    pub(super) fn exit_container(&mut self, index: usize, task: TaskId, number: usize, code: i32) {
+        if self.hosts[index].end(task, number, code) {
+            let report = DriverReport::Exited {
+                code,
+                error: String::new(),
+            };
+            self.send_event(index, Event::Driver { task, report });
+        }
+    }
+
     fn may_start(&self, index: usize, task: TaskId) -> bool {
         let plan = self.hosts[index].plans().find(|plan| plan.task == task);
         plan.is_none_or(|plan| self.holds_leases(index, plan))
@@ -62,8 +73,7 @@ impl Sim {
             _ => self.hosts[index].drive(task, call, &mut self.random),
         };
         if starts {
-            self.history
-                .started(&self.hosts, index, task, self.now, self.options.seed);
+            self.check_start(index, task);
             if let Some((after, code)) = self.hosts[index].planned_exit(task, &mut self.random) {
                 let number = self.hosts[index].number(task);
                 self.queue(

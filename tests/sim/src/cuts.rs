@@ -5,10 +5,22 @@ use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use shoal_protocol::write::Write;
 use shoal_protocol::{ServiceId, TaskId};
 
-use super::{Options, Sim};
+use super::{Invariant, Options, Report, Sim, Situation, Wanted, create};
+
+pub(crate) const REQUIRED: &[Situation] = &[
+    Situation::LinkCut,
+    Situation::NodeDeclaredLost,
+    Situation::LeaseChangedHolder,
+    Situation::TaskReplaced,
+];
+
+/// Number of cuts in a run.
+const CUTS: usize = 4;
+
+/// Longest time until the cluster has settled.
+const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Time after which both ends of a dead link notice it.
 const NOTICED_AFTER: Duration = Duration::from_secs(4);
@@ -21,66 +33,47 @@ struct Cut {
     one_way: bool,
 }
 
-/// Runs one seed to its end. Returns the kind and the description of each failure: healthy tasks that were restarted,
-/// or a cluster that does not settle.
-pub fn run(seed: u64) -> Vec<(&'static str, String)> {
-    let nodes = 3 + (seed % 5) as usize;
-    let mut sim = Sim::new(Options::new(seed, nodes));
-    let mut random = StdRng::seed_from_u64(seed ^ 0x9);
-    let wanted: BTreeMap<ServiceId, u64> = (1..=4)
-        .map(|id| (ServiceId(id), random.random_range(1..=nodes as u64 + 2)))
-        .collect();
-    for (&id, replicas) in &wanted {
-        let spec = serde_json::json!({
-            "Name": format!("s{}", id.0),
-            "TaskTemplate": {"ContainerSpec": {"Image": "fake"}},
-            "Mode": {"Replicated": {"Replicas": replicas}},
-        });
-        sim.request(
-            0,
-            Write::CreateService {
-                id,
-                spec: spec.to_string(),
-                credentials: None,
-            },
-        );
+pub(crate) fn run(options: Options) -> Report {
+    let mut sim = Sim::new(options);
+    let mut random = StdRng::seed_from_u64(options.seed ^ 0x9);
+
+    let mut wanted = Wanted::new();
+    for id in 1..=4 {
+        let replicas = random.random_range(1..=sim.len() as u64 + 2);
+        sim.request(0, create(id, &format!("s{id}"), replicas, 0));
+        wanted.insert(ServiceId(id), replicas);
     }
-    let settles = |sim: &mut Sim| {
-        sim.run_until(Duration::from_secs(90), |sim| {
-            sim.why_unsettled(&wanted).is_none()
-        })
-    };
-    let mut seen = Vec::new();
-    for _ in 0..=3 {
-        if !settles(&mut sim) {
-            seen.push(("unsettled", format!("{:?}", sim.why_unsettled(&wanted))));
-            return seen;
-        }
-        let cut = draw(nodes, &mut random);
-        let before = running(&sim, |_| true);
+    sim.converge(TIMEOUT, |sim| sim.why_unsettled(&wanted));
+
+    for _ in 0..CUTS {
+        let cut = draw(sim.len(), &mut random);
+        let on_majority = running(&sim, |at| !cut.away.contains(&at));
         apply_partition(&mut sim, &cut);
-        let well = running(&sim, |at| !cut.away.contains(&at));
+
         sim.unblock_all();
-        settles(&mut sim);
+        sim.converge(TIMEOUT, |sim| sim.why_unsettled(&wanted));
         sim.run_for(Duration::from_secs(5));
+
+        // Surplus tasks have to stop, but not those that ran on the majority's side before the cut.
         let after = running(&sim, |_| true);
-        // Surplus tasks have to go, but not those that ran on the majority's side before the cut.
-        let lost = well
-            .iter()
-            .filter(|(task, at)| before.contains_key(task) && after.get(task) != Some(at))
-            .count();
-        if lost > 0 {
-            seen.push(("restarted", format!("{lost} healthy tasks after {cut:?}")));
+        for (task, at) in on_majority {
+            if after.get(&task) != Some(&at) {
+                sim.violate(
+                    Invariant::HealthyTasksStay,
+                    format!("{task} on n{at} stopped after {cut:?}"),
+                );
+            }
         }
     }
-    seen
+    sim.report
 }
 
 /// Draws a cut of at most one voter and any number of workers.
 fn draw(nodes: usize, random: &mut StdRng) -> Cut {
     let voter = random.random_range(0..3);
-    let is_away = |at: &usize, random: &mut StdRng| (*at >= 3 || *at == voter) && random.random();
-    let away = (0..nodes).filter(|at| is_away(at, random)).collect();
+    let away = (0..nodes)
+        .filter(|at| (*at >= 3 || *at == voter) && random.random())
+        .collect();
     let length = match random.random_range(0..3) {
         0 => random.random_range(100..900),
         1 => random.random_range(900..6_000),
@@ -102,11 +95,10 @@ fn apply_partition(sim: &mut Sim, cut: &Cut) {
             }
         }
     }
+
     sim.run_for(cut.length.min(NOTICED_AFTER));
     if cut.length > NOTICED_AFTER {
-        for a in 0..sim.len() {
-            (0..a).for_each(|b| sim.close_if_dead(a, b));
-        }
+        sim.close_dead_links();
         sim.run_for(cut.length - NOTICED_AFTER);
     }
 }

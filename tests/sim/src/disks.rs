@@ -88,13 +88,6 @@ impl Sim {
         self.crash(index, all);
     }
 
-    /// Passes an event to a daemon.
-    pub fn send_event(&mut self, index: usize, event: Event) {
-        let life = self.hosts[index].life;
-        let event = Box::new(event);
-        self.queue(Duration::ZERO, index, HostEvent::Event { life, event });
-    }
-
     fn disk_failure(&self, index: usize) -> Option<Impairment> {
         let (kind, detail) = if self.disks.is_hung(index) {
             (ImpairmentKind::DiskFailed, "its disk does not respond")

@@ -7,8 +7,8 @@ use shoal_control::core::Event;
 use shoal_control::core::recovery::Recovered;
 use shoal_protocol::write::WriteError;
 
-use super::host::DiskCopy;
-use super::{HostEvent, Sim, trace};
+use super::host::{DiskCopy, Host};
+use super::{Sim, Situation, trace};
 
 impl Sim {
     /// Kills a host's daemon. Its containers keep running.
@@ -24,30 +24,27 @@ impl Sim {
     /// Kills a host's daemon, and its containers too if `all` is true. Peers see the connection end unless the host is
     /// cut off.
     pub fn crash(&mut self, index: usize, all: bool) {
-        self.counts.crashes += 1;
+        self.cover(if all {
+            Situation::MachineCrashed
+        } else {
+            Situation::DaemonCrashed
+        });
         trace::at(self.now.0, index);
         tracing::info!(machine = all, "crashed");
         self.hosts[index].crash(all);
+
         let node = self.hosts[index].id;
         self.history.forget_observer(node, self.now);
         for peer in 0..self.hosts.len() {
             if peer != index && self.hosts[peer].is_running() && self.linked(index, peer) {
-                let life = self.hosts[peer].life;
-                let down = Box::new(Event::PeerDown { node });
-                self.queue(
-                    Duration::from_millis(2),
-                    peer,
-                    HostEvent::Event { life, event: down },
-                );
+                self.queue_event(Duration::from_millis(2), peer, Event::PeerDown { node });
             }
         }
     }
 
     /// Lets a node tell the others that it leaves the cluster, and stops its machine.
     pub fn leave(&mut self, index: usize) {
-        let life = self.hosts[index].life;
-        let event = Box::new(Event::Leave { restarting: false });
-        self.queue(Duration::ZERO, index, HostEvent::Event { life, event });
+        self.send_event(index, Event::Leave { restarting: false });
         self.run_for(Duration::from_millis(100));
         self.crash_machine(index);
     }
@@ -66,18 +63,14 @@ impl Sim {
     pub fn recover(&mut self, index: usize) -> Result<(), WriteError> {
         let now = self.hosts[index].clock(self.now());
         let random = self.random.random();
-        let answers = |at: &usize| {
-            let host = &self.hosts[*at];
-            host.is_running() && !host.paused && self.linked(index, *at) && self.linked(*at, index)
-        };
-        let answering = (0..self.len())
-            .filter(answers)
-            .map(|at| self.hosts[at].id)
-            .collect();
+        let mut responding = self.hosts_where(Host::is_responsive);
+        responding.retain(|peer| self.linked(index, *peer) && self.linked(*peer, index));
+        let responding = responding.iter().map(|peer| self.hosts[*peer].id).collect();
+
         let control = self.hosts[index]
             .control()
             .expect("a node that runs is recovered");
-        let recovered = control.recover(&answering, now, random)?;
+        let recovered = control.recover(&responding, now, random)?;
         trace::at(self.now.0, index);
         tracing::info!("the cluster is recovered from the state of this node");
         self.begin_lineage(index, recovered);
@@ -103,7 +96,7 @@ impl Sim {
         if let Some(Ok(recovered)) = succeeded {
             trace::at(self.now.0, index);
             tracing::info!("the cluster continues in a later lineage than a stray one");
-            self.counts.successions += 1;
+            self.cover(Situation::StraySuperseded);
             self.begin_lineage(index, recovered);
         }
     }
@@ -128,7 +121,7 @@ impl Sim {
 
     /// Pauses a host's daemon. Events that arrive meanwhile are handled after [`Sim::resume`].
     pub fn pause(&mut self, index: usize) {
-        self.counts.pauses += 1;
+        self.cover(Situation::DaemonPaused);
         trace::at(self.now.0, index);
         tracing::info!("paused");
         self.hosts[index].paused = true;
@@ -139,18 +132,40 @@ impl Sim {
         trace::at(self.now.0, index);
         tracing::info!("resumed");
         self.hosts[index].paused = false;
-        for what in std::mem::take(&mut self.hosts[index].held_back) {
-            self.queue(Duration::ZERO, index, what);
+        for event in std::mem::take(&mut self.hosts[index].held_back) {
+            self.queue(Duration::ZERO, index, event);
         }
         self.wake_now(index);
     }
 
-    /// Ends all faults: daemons run, links work, disks have room.
+    /// Resumes all paused daemons.
+    pub fn resume_all(&mut self) {
+        for index in self.hosts_where(|host| host.paused) {
+            self.resume(index);
+        }
+    }
+
+    /// Kills all machines that run, as a power failure does.
+    pub fn crash_all(&mut self) {
+        for index in self.hosts_where(Host::is_running) {
+            self.crash_machine(index);
+        }
+    }
+
+    /// Starts the first daemon that is down, if there is one.
+    pub(crate) fn start_one(&mut self) {
+        if let Some(index) = self.hosts.iter().position(|host| !host.is_running()) {
+            self.start(index);
+        }
+    }
+
+    /// Ends all faults: daemons run, links work, disks have space.
     pub fn end_faults(&mut self) {
         self.set_loss(0);
         self.full_disks.clear();
         self.slow_disks.clear();
         self.unblock_all();
+
         for at in 0..self.len() {
             self.heal(at);
             self.repair_disk(at);

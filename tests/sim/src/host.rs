@@ -9,6 +9,7 @@ use rand::rngs::StdRng;
 use shoal_control::core::recovery::Recovered;
 use shoal_control::core::{Action, Boot, Control, Event, LostChanges, Notice, PersistBatch};
 use shoal_control::lease;
+use shoal_control::store::Store;
 use shoal_control::task::health::HealthStatus;
 use shoal_control::task::readiness::PortState;
 use shoal_control::task::{
@@ -214,6 +215,7 @@ impl Host {
         self.peer_lives.clear();
         self.arrivals.clear();
         self.wake_at = None;
+
         let status = NodeStatus {
             hostname: format!("host-{}", self.id.short()),
             os: "linux".to_owned(),
@@ -242,6 +244,12 @@ impl Host {
             faults: options.faults,
         };
         self.control = Some(Control::new(boot, self.clock(now)));
+    }
+
+    /// Returns the level of the cluster, as far as the daemon knows it.
+    pub(super) fn cluster_level(&self) -> Level {
+        self.control()
+            .map_or(Level::FIRST, |control| control.store().level())
     }
 
     /// Returns the lowest level at which a version can open the machine's disk.
@@ -278,6 +286,19 @@ impl Host {
     /// Returns the decisions of the daemon, or `None` while it is down.
     pub fn control(&self) -> Option<&Control> {
         self.control.as_ref()
+    }
+
+    /// Returns the daemon's replicated state.
+    ///
+    /// # Panics
+    /// Panics if the daemon is down.
+    pub fn store(&self) -> &Store {
+        self.control().expect("the daemon runs").store()
+    }
+
+    /// Returns true if the daemon exists and is not paused.
+    pub fn is_responsive(&self) -> bool {
+        self.is_running() && !self.paused
     }
 
     /// Returns the tasks whose containers run here, whether the daemon is up or not.
@@ -394,6 +415,7 @@ impl Host {
         for key in batch.removed {
             self.records.remove(&key);
         }
+
         // Like the real disk, keeps a stored record that is newer.
         let place = |record: &Record| (record.stamp, record.author, record.hash());
         for record in batch.records {
@@ -405,6 +427,7 @@ impl Host {
                 self.records.insert(record.key, record);
             }
         }
+
         if let Some(leases) = batch.leases {
             self.leases = Some(leases);
         }

@@ -9,50 +9,61 @@ use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use shoal_control::core::{Action, Event, Notice, RequestId};
+use shoal_control::core::{Event, RequestId};
 use shoal_control::faults::Faults;
-use shoal_control::renewal::Source;
-use shoal_control::task::DriverReport;
 use shoal_control::topology::MESH_LIMIT_DEFAULT;
 use shoal_protocol::lease::{LeaseId, VOTERS_MAX};
 use shoal_protocol::message::PeerMessage;
 use shoal_protocol::spec::Availability;
 use shoal_protocol::token::Role;
 use shoal_protocol::write::{Write, WriteError, Written};
-use shoal_protocol::{Level, NodeId, Now, TaskId, Time, WallTime};
+use shoal_protocol::{Level, NodeId, Now, Time, WallTime};
 
 pub mod bootstrap;
 mod bottleneck;
 mod certificates;
-pub mod check;
-pub mod clocks;
 mod containers;
-mod counts;
-pub mod cuts;
+mod convergence;
+mod coverage;
 mod disks;
+mod events;
 mod faults;
 pub mod host;
 mod links;
-pub mod operator;
-pub mod outage;
-pub mod peers;
-pub mod rivals;
+mod report;
 mod roles;
+mod safety;
+mod scenario;
 mod specs;
-pub mod storm;
 pub mod trace;
-pub mod upgrades;
 mod uplinks;
 pub mod volumes;
 mod watchdog;
 
+// The scenarios.
+mod clocks;
+mod cuts;
+mod operator;
+mod outage;
+mod peers;
+mod rivals;
+mod storm;
+pub mod upgrades;
+
 pub use bottleneck::Bottleneck;
-pub use counts::Counts;
+pub use convergence::Wanted;
+pub use coverage::{Coverage, Situation};
 pub use host::{BROKEN_IMAGE, CRASHING_IMAGE, JOB_IMAGE, SLOW_IMAGE};
-pub use specs::{create, spec};
+pub use report::{Invariant, Report, Violation};
+pub use scenario::Scenario;
+pub use specs::{create, create_from, spec, update};
 pub use uplinks::Uplink;
 
+use events::{HostEvent, Queued};
 use host::Host;
+
+/// Longest time to wait for the response to a write, or for nodes to form a cluster.
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Parameters of a run.
 #[derive(Debug, Clone, Copy)]
@@ -73,6 +84,8 @@ pub struct Options {
     pub level: Level,
     /// Number of nodes up to which all are linked.
     pub mesh_limit: usize,
+    /// Duration of the faults in the scenarios `rivals` and `storm`.
+    pub fault_period: Duration,
 }
 
 impl Options {
@@ -87,6 +100,7 @@ impl Options {
             delay_max: Duration::from_millis(20),
             level: Level::CURRENT,
             mesh_limit: MESH_LIMIT_DEFAULT,
+            fault_period: Duration::from_secs(40),
         }
     }
 
@@ -100,68 +114,6 @@ impl Options {
     }
 }
 
-/// An event at a host. `life` is the daemon's life for which it was queued; a later life ignores it.
-#[derive(Debug, Clone)]
-enum HostEvent {
-    /// The node's next timeout is due.
-    Wake,
-    /// An event reaches the node.
-    Event { life: u64, event: Box<Event> },
-    /// The node learns of a connection with one life of another host.
-    Connected {
-        life: u64,
-        peer: (usize, u64),
-        event: Box<Event>,
-    },
-    /// A message arrives over a connection. It is lost if that connection has ended since.
-    Message {
-        life: u64,
-        link: u64,
-        from: usize,
-        event: Box<Event>,
-    },
-    /// The node's request for a new certificate is answered, by a manager or by the node itself.
-    Renewed { life: u64, source: Source },
-    /// A container ends, because its work is done or because it was stopped.
-    ContainerExit {
-        task: TaskId,
-        number: usize,
-        code: i32,
-    },
-    /// A batch of records is written to the node's disk.
-    Disk {
-        life: u64,
-        token: u64,
-        batch: Box<shoal_control::core::PersistBatch>,
-    },
-}
-
-/// An entry of the queue, which is ordered by time and then by the order of insertion.
-#[derive(Debug)]
-struct Queued {
-    at: Time,
-    order: u64,
-    node: usize,
-    what: HostEvent,
-}
-
-impl PartialEq for Queued {
-    fn eq(&self, other: &Self) -> bool {
-        (self.at, self.order) == (other.at, other.order)
-    }
-}
-impl Eq for Queued {}
-impl PartialOrd for Queued {
-    fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
-        Some(self.cmp(other))
-    }
-}
-impl Ord for Queued {
-    fn cmp(&self, other: &Self) -> std::cmp::Ordering {
-        (other.at, other.order).cmp(&(self.at, self.order))
-    }
-}
-
 /// A simulated cluster.
 pub struct Sim {
     options: Options,
@@ -170,7 +122,7 @@ pub struct Sim {
     queue: BinaryHeap<Queued>,
     random: StdRng,
     hosts: Vec<Host>,
-    /// The place of each node among the hosts.
+    /// The index of each node among the hosts.
     indices: BTreeMap<NodeId, usize>,
     cut: BTreeSet<usize>,
     /// The uplinks of the hosts that are not on the common LAN.
@@ -196,9 +148,8 @@ pub struct Sim {
     delayed: BTreeMap<usize, Vec<(NodeId, PeerMessage)>>,
     last_request: RequestId,
     responses: BTreeMap<RequestId, Result<Written, WriteError>>,
-    history: check::History,
-    /// Number of faults in this run so far.
-    pub counts: Counts,
+    history: safety::History,
+    report: Report,
 }
 
 /// Wall-clock time at the start of a run, in nanoseconds. It is only for display: no decision may depend on it.
@@ -207,6 +158,13 @@ const WALL_START: u64 = 1_700_000_000_000_000_000;
 /// Returns the simulated time at which a record with this wall-clock time was written.
 fn time_of(wall: WallTime) -> Time {
     Time(wall.0.saturating_sub(WALL_START) / 1_000_000)
+}
+
+/// Returns a random item, or `None` if there is none.
+fn pick<T: Copy>(items: &[T], random: &mut StdRng) -> Option<T> {
+    items
+        .get(random.random_range(0..items.len().max(1)))
+        .copied()
 }
 
 impl Sim {
@@ -219,20 +177,17 @@ impl Sim {
         for index in 1..options.joining() {
             sim.join(index);
         }
+
         // A real node is admitted by a write, so it never hears of the first one before it has the first records.
-        let is_ordering = |sim: &Self| {
-            sim.hosts
-                .iter()
-                .any(|host| host.uses(LeaseId::CATALOG, sim.now()).is_some())
-        };
         if options.joining() < options.nodes {
-            sim.run_until(Duration::from_secs(30), is_ordering);
+            sim.run_until(TIMEOUT, |sim| sim.holder_of(LeaseId::CATALOG).is_some());
         }
         for index in options.joining()..options.nodes {
             sim.start(index);
         }
+
         assert!(
-            sim.run_until(Duration::from_secs(30), Self::is_formed),
+            sim.run_until(TIMEOUT, Self::is_formed),
             "the nodes do not know each other; replay: SHOAL_SEED={}",
             options.seed
         );
@@ -264,9 +219,10 @@ impl Sim {
             delayed: BTreeMap::new(),
             last_request: 0,
             responses: BTreeMap::new(),
-            history: check::History::default(),
-            counts: Counts::default(),
+            history: safety::History::default(),
+            report: Report::default(),
         };
+
         for index in 0..options.nodes {
             let role = if index < options.managers {
                 Role::Manager
@@ -279,6 +235,7 @@ impl Sim {
             sim.hosts.push(host);
             sim.indices.insert(id, index);
         }
+
         trace::name(sim.hosts.iter().map(|host| host.id));
         sim.bootstrap(options.joining());
         sim
@@ -294,19 +251,12 @@ impl Sim {
             role: self.hosts[index].granted.role,
             availability: Availability::Active,
         };
-        let request = self.request(0, write);
-        assert!(
-            self.run_until(Duration::from_secs(30), |sim| sim
-                .responses
-                .contains_key(&request)),
-            "node {index} was not admitted; replay: SHOAL_SEED={}",
-            self.options.seed
-        );
-        assert!(
-            self.responses[&request].is_ok(),
-            "{:?}",
-            self.responses[&request]
-        );
+        if let Err(error) = self.submit(0, write) {
+            panic!(
+                "n{index} was not admitted: {error}; replay: SHOAL_SEED={}",
+                self.options.seed
+            );
+        }
         self.start(index);
     }
 
@@ -349,6 +299,20 @@ impl Sim {
         &self.hosts
     }
 
+    /// Returns the indices of the hosts that meet a condition.
+    pub fn hosts_where(&self, condition: impl Fn(&Host) -> bool) -> Vec<usize> {
+        (0..self.len())
+            .filter(|index| condition(&self.hosts[*index]))
+            .collect()
+    }
+
+    /// Returns the host that may write under a lease at this moment.
+    pub fn holder_of(&self, lease: LeaseId) -> Option<usize> {
+        self.hosts
+            .iter()
+            .position(|host| host.uses(lease, self.now()).is_some())
+    }
+
     /// Returns the number of nodes.
     pub fn len(&self) -> usize {
         self.hosts.len()
@@ -359,16 +323,6 @@ impl Sim {
         self.hosts.is_empty()
     }
 
-    fn queue(&mut self, after: Duration, node: usize, what: HostEvent) {
-        self.order += 1;
-        self.queue.push(Queued {
-            at: self.now + after,
-            order: self.order,
-            node,
-            what,
-        });
-    }
-
     /// Starts a host's daemon from the state on its disk, and connects it to the running hosts.
     pub fn start(&mut self, index: usize) {
         let seed = self.random.random();
@@ -376,18 +330,15 @@ impl Sim {
         trace::at(self.now.0, index);
         tracing::info!("started");
         self.hosts[index].start(seed, self.options, now);
+        if self.hosts[index].hours != 0 {
+            self.cover(Situation::StartedWithWrongClock);
+        }
+
         let found = self.hosts[index].containers();
-        let life = self.hosts[index].life;
-        self.queue(
-            Duration::ZERO,
-            index,
-            HostEvent::Event {
-                life,
-                event: Box::new(Event::ContainersFound(found)),
-            },
-        );
+        self.send_event(index, Event::ContainersFound(found));
         self.wake_now(index);
-        self.perform(index);
+        self.perform_actions(index);
+
         for other in 0..self.hosts.len() {
             if other != index && self.hosts[other].is_running() {
                 self.open_link(index, other);
@@ -400,40 +351,36 @@ impl Sim {
         self.queue(Duration::ZERO, index, HostEvent::Wake);
     }
 
-    fn connect(&mut self, a: usize, b: usize) {
-        self.report_link_path(a, b);
-        for (at, peer) in [(a, b), (b, a)] {
-            let up = Event::PeerUp {
-                node: self.hosts[peer].id,
-                granted: self.shown(at, peer),
-            };
-            let life = self.hosts[at].life;
-            let peer = (peer, self.hosts[peer].life);
-            self.queue(
-                Duration::from_millis(5),
-                at,
-                HostEvent::Connected {
-                    life,
-                    peer,
-                    event: Box::new(up),
-                },
-            );
-        }
-    }
-
-    /// Returns the results of all writes that were answered so far.
-    pub fn responses(&self) -> &BTreeMap<RequestId, Result<Written, WriteError>> {
-        &self.responses
-    }
-
     /// Sends a write to a node. [`Sim::response`] returns its result.
     pub fn request(&mut self, index: usize, write: Write) -> RequestId {
         self.last_request += 1;
         let request = self.last_request;
-        let life = self.hosts[index].life;
-        let event = Box::new(Event::Request { request, write });
-        self.queue(Duration::ZERO, index, HostEvent::Event { life, event });
+        self.send_event(index, Event::Request { request, write });
         request
+    }
+
+    /// Sends a write to a node, and lets time pass until the response.
+    ///
+    /// # Panics
+    /// Panics if the node does not respond, not even with a timeout.
+    pub fn submit(&mut self, index: usize, write: Write) -> Result<Written, WriteError> {
+        let request = self.request(index, write);
+        assert!(
+            self.run_until(TIMEOUT, |sim| sim.response(request).is_some()),
+            "n{index} does not respond to a write; replay: SHOAL_SEED={}",
+            self.options.seed
+        );
+        self.responses[&request].clone()
+    }
+
+    /// Requests the settings that `shoal init` gives a new cluster, such as waiting for nodes with data.
+    pub fn request_default_settings(&mut self) {
+        let cluster = self.hosts[0]
+            .store()
+            .cluster()
+            .expect("the first node has created it");
+        let cluster = Box::new(cluster.clone().with_defaults());
+        self.request(0, Write::UpdateCluster { cluster });
     }
 
     /// Returns the result of a write, or `None` while there is none.
@@ -441,188 +388,21 @@ impl Sim {
         self.responses.get(&request)
     }
 
-    /// Lets simulated time pass.
-    pub fn run_for(&mut self, duration: Duration) {
-        let end = self.now + duration;
-        while self.queue.peek().is_some_and(|queued| queued.at <= end) {
-            self.step();
-        }
-        self.now = end;
+    /// Returns the violations so far.
+    pub fn violations(&self) -> &[Violation] {
+        &self.report.violations
     }
 
-    /// Lets simulated time pass until `condition` holds. Returns false if it does not hold within `deadline`.
-    pub fn run_until(
-        &mut self,
-        deadline: Duration,
-        mut condition: impl FnMut(&Self) -> bool,
-    ) -> bool {
-        let end = self.now + deadline;
-        while self.now < end {
-            if condition(self) {
-                return true;
-            }
-            self.run_for(Duration::from_millis(50));
-        }
-        condition(self)
+    /// Returns how often each situation has occurred so far.
+    pub fn coverage(&self) -> &Coverage {
+        &self.report.coverage
     }
 
-    fn step(&mut self) {
-        let Some(Queued { at, node, what, .. }) = self.queue.pop() else {
-            return;
-        };
-        self.now = self.now.max(at);
-        if let HostEvent::ContainerExit { task, number, code } = what {
-            if self.hosts[node].end(task, number, code) {
-                let life = self.hosts[node].life;
-                let report = DriverReport::Exited {
-                    code,
-                    error: String::new(),
-                };
-                let event = Box::new(Event::Driver { task, report });
-                self.queue(Duration::ZERO, node, HostEvent::Event { life, event });
-            }
-            return;
-        }
-        if matches!(what, HostEvent::Disk { .. })
-            && let Some(backlog) = self.disks.backlog(node)
-        {
-            return backlog.writes.push(what);
-        }
-        if self.hosts[node].paused {
-            if !matches!(what, HostEvent::Wake) {
-                self.hosts[node].held_back.push(what);
-            }
-            return;
-        }
-        let now = self.now();
-        trace::at(self.now.0, node);
-        let host = &mut self.hosts[node];
-        match what {
-            HostEvent::Wake if host.is_awaited(now.time) => host.wake(now),
-            HostEvent::Event { life, event } if life == host.life => host.handle(*event, now),
-            HostEvent::Connected {
-                life,
-                peer: (peer, peer_life),
-                event,
-            } if life == host.life => {
-                host.peer_lives.insert(peer, peer_life);
-                host.handle(*event, now);
-            }
-            HostEvent::Disk { life, token, batch }
-                if life == host.life
-                    && batch.space.is_refused_when_full(!batch.records.is_empty())
-                    && self.full_disks.contains(&node) =>
-            {
-                host.handle(
-                    Event::PersistFailed {
-                        token,
-                        error: "full".to_owned(),
-                    },
-                    now,
-                );
-            }
-            HostEvent::Disk { life, token, batch } if life == host.life => {
-                host.write_disk(*batch);
-                host.handle(Event::Persisted { token }, now);
-            }
-            HostEvent::Renewed { life, source } if life == host.life => self.renew(node, source),
-            HostEvent::Message {
-                life,
-                link,
-                from,
-                event,
-            } if life == host.life
-                && self
-                    .links
-                    .get(&(from.min(node), from.max(node)))
-                    .copied()
-                    .unwrap_or_default()
-                    == link =>
-            {
-                host.handle(*event, now);
-            }
-            HostEvent::Wake
-            | HostEvent::Connected { .. }
-            | HostEvent::Message { .. }
-            | HostEvent::Event { .. }
-            | HostEvent::Disk { .. }
-            | HostEvent::Renewed { .. }
-            | HostEvent::ContainerExit { .. } => {
-                return;
-            }
-        }
-        self.perform(node);
-        self.history
-            .observe(&self.hosts, node, now, self.options.seed);
+    fn violate(&mut self, invariant: Invariant, detail: String) {
+        self.report.add(invariant, self.now, detail);
     }
 
-    /// Performs the actions that a node's decisions returned.
-    fn perform(&mut self, index: usize) {
-        for notice in self.hosts[index].take_notices() {
-            if let Notice::Health { node, health } = notice {
-                self.history
-                    .record_health(self.hosts[index].id, node, health, self.now);
-            }
-        }
-        while let Some(action) = self.hosts[index].poll_action() {
-            let life = self.hosts[index].life;
-            match action {
-                Action::Send { to, message, .. } if self.is_connected_to(index, to) => {
-                    self.send(index, to, message)
-                }
-                Action::Broadcast { to, message } => to
-                    .into_iter()
-                    .for_each(|to| self.send(index, to, message.clone())),
-                Action::Peers { known, far, .. } => {
-                    self.keep_links(index, known.into_keys().collect(), &far)
-                }
-                Action::Persist { token, batch } => {
-                    let longest = self.slow_disks.get(&index).copied().unwrap_or(5);
-                    let after = Duration::from_millis(self.random.random_range(0..longest));
-                    // A disk completes its writes in order.
-                    let at = (self.now + after).max(self.hosts[index].disk_free_at);
-                    self.hosts[index].disk_free_at = at;
-                    self.queue(
-                        at.since(self.now),
-                        index,
-                        HostEvent::Disk { life, token, batch },
-                    );
-                }
-                Action::Reply { request, result } => {
-                    self.responses.insert(request, result);
-                }
-                Action::Driver { task, call } => self.drive(index, task, call),
-                Action::Send { .. }
-                | Action::Adopt { .. }
-                | Action::Routes { .. }
-                | Action::HttpRoutes(_)
-                | Action::Overlay(_)
-                | Action::OpenNetworks(_)
-                | Action::Reseal { .. }
-                | Action::ResealCredentials { .. } => {}
-                Action::Trust(trust) => {
-                    self.disconnect_older_versions(index, trust.level);
-                    self.trust(index, trust);
-                }
-                Action::Probe {
-                    node,
-                    request,
-                    timeout,
-                    ..
-                } => self.probe(index, node, request, timeout),
-                Action::MeasurePath { node, .. } => self.measure_path(index, node),
-                Action::Volumes(plan) => self.hosts[index].storage.plan = Some((life, plan)),
-                Action::VolumeLeases(leases) => self.set_volume_leases(index, leases),
-                Action::RotateKeys => self.rotate(index),
-                Action::BeginLineage => self.supersede_strays(index),
-                Action::Removed => self.hosts[index].crash(true),
-            }
-        }
-        self.watch_certificate(index);
-        let now = self.now();
-        if let Some(at) = self.hosts[index].next_wake(now) {
-            let after = at.since(self.now);
-            self.queue(after, index, HostEvent::Wake);
-        }
+    fn cover(&mut self, situation: Situation) {
+        self.report.coverage.record(situation);
     }
 }

@@ -8,7 +8,7 @@ use shoal_control::core::Event;
 use shoal_protocol::message::PeerMessage;
 use shoal_protocol::{Level, NodeId};
 
-use super::{HostEvent, Sim};
+use super::{HostEvent, Sim, Situation};
 
 impl Sim {
     /// Cuts a host's cable.
@@ -16,7 +16,7 @@ impl Sim {
         if self.cut.insert(index) {
             super::trace::at(self.now.0, index);
             tracing::info!("cut off");
-            self.counts.cuts += 1;
+            self.cover(Situation::LinkCut);
         }
     }
 
@@ -61,6 +61,7 @@ impl Sim {
         if self.blocked.insert((from, to)) {
             super::trace::at(self.now.0, from);
             tracing::info!("messages to n{to} are lost");
+            self.cover(Situation::LinkCut);
         }
     }
 
@@ -82,16 +83,8 @@ impl Sim {
         }
         *self.links.entry((a.min(b), a.max(b))).or_default() += 1;
         for (at, peer) in [(a, b), (b, a)] {
-            let life = self.hosts[at].life;
             let node = self.hosts[peer].id;
-            self.queue(
-                Duration::ZERO,
-                at,
-                HostEvent::Event {
-                    life,
-                    event: Box::new(Event::PeerDown { node }),
-                },
-            );
+            self.send_event(at, Event::PeerDown { node });
         }
         if self.linked(a, b) && self.linked(b, a) {
             self.open_link(a, b);
@@ -105,15 +98,23 @@ impl Sim {
         }
     }
 
+    /// Breaks the connections over all dead links.
+    pub fn close_dead_links(&mut self) {
+        for a in 0..self.len() {
+            for b in 0..a {
+                self.close_if_dead(a, b);
+            }
+        }
+    }
+
     /// Returns whether one of two hosts keeps a link to the other.
     fn is_kept(&self, a: usize, b: usize) -> bool {
-        let keeps = |at: usize, peer: usize| {
-            self.hosts[at]
-                .kept
-                .as_ref()
-                .is_none_or(|kept| kept.contains(&self.hosts[peer].id))
-        };
-        keeps(a, b) || keeps(b, a)
+        self.keeps_link(a, b) || self.keeps_link(b, a)
+    }
+
+    fn keeps_link(&self, index: usize, peer: usize) -> bool {
+        let kept = self.hosts[index].kept.as_ref();
+        kept.is_none_or(|kept| kept.contains(&self.hosts[peer].id))
     }
 
     /// Opens and closes the links of a host whose members have changed. Real nodes close a link some seconds later.
@@ -127,12 +128,14 @@ impl Sim {
         let Some(before) = &self.hosts[index].kept else {
             return;
         };
+
         let changed = before
             .symmetric_difference(&kept)
             .filter_map(|node| self.indices.get(node).copied());
         let changed: Vec<(usize, bool)> = changed
             .map(|peer| (peer, self.is_kept(index, peer)))
             .collect();
+
         self.hosts[index].kept = Some(kept);
         for (peer, was_kept) in changed {
             match (was_kept, self.is_kept(index, peer)) {
@@ -149,26 +152,38 @@ impl Sim {
         if !self.is_kept(a, b) {
             return;
         }
-        let wanted = |at: usize| {
-            self.hosts[at]
-                .control()
-                .map_or(Level::FIRST, |control| control.store().level())
-        };
-        if self.hosts[a].level.min(self.hosts[b].level) >= wanted(a).max(wanted(b)) {
+
+        let required = self.hosts[a]
+            .cluster_level()
+            .max(self.hosts[b].cluster_level());
+        if self.hosts[a].level.min(self.hosts[b].level) >= required {
             if self.admit_each_other(a, b) {
                 self.connect(a, b);
             }
             return;
         }
         for (at, peer) in [(a, b), (b, a)] {
-            let life = self.hosts[at].life;
             let node = self.hosts[peer].id;
+            self.send_event(at, Event::Incompatible { node });
+        }
+    }
+
+    fn connect(&mut self, a: usize, b: usize) {
+        self.report_link_path(a, b);
+        for (at, peer) in [(a, b), (b, a)] {
+            let up = Event::PeerUp {
+                node: self.hosts[peer].id,
+                granted: self.shown(at, peer),
+            };
+            let life = self.hosts[at].life;
+            let peer = (peer, self.hosts[peer].life);
             self.queue(
-                Duration::ZERO,
+                Duration::from_millis(5),
                 at,
-                HostEvent::Event {
+                HostEvent::Connected {
                     life,
-                    event: Box::new(Event::Incompatible { node }),
+                    peer,
+                    event: Box::new(up),
                 },
             );
         }
@@ -203,25 +218,27 @@ impl Sim {
             return;
         }
         if message.level() > self.hosts[from].level.min(self.hosts[peer].level) {
-            self.counts.unread += 1;
             return;
         }
+
         if self.random.random_range(0..100) < self.options.loss_percent {
-            self.counts.lost += 1;
+            self.cover(Situation::MessageLost);
             return;
         }
         let mut delay = self
             .random
             .random_range(0..=self.options.delay_max.as_millis() as u64);
         if self.options.loss_percent > 0 && self.random.random_range(0..100) < 5 {
-            self.counts.delayed += 1;
+            self.cover(Situation::MessageDelayed);
             delay += self.random.random_range(100..1_000);
         }
+
         // A connection preserves the order of its messages.
         let at =
             (self.now + self.transit(from, peer, Some(&message)) + Duration::from_millis(delay))
                 .max(self.hosts[from].last_arrival(peer));
         self.hosts[from].set_last_arrival(peer, at);
+
         let event = Box::new(Event::Message {
             from: self.hosts[from].id,
             message,

@@ -18,13 +18,25 @@ use shoal_protocol::write::Write;
 
 use self::commands::Command;
 use self::model::Model;
-use super::{Options, Sim};
+use super::{Invariant, Options, Report, Sim, Situation};
 
 mod commands;
 mod model;
 
+pub(crate) const REQUIRED: &[Situation] = &[
+    Situation::CopyPromoted,
+    Situation::FailedOver,
+    Situation::CopyRemoved,
+    Situation::VolumeMoved,
+    Situation::VolumeSetAside,
+    Situation::VolumeAdopted,
+];
+
+pub(crate) const REQUIRED_OF_FAILOVERS: &[Situation] =
+    &[Situation::FailedOver, Situation::WriterFenced];
+
 /// Number of commands and faults in a run.
-pub const COMMANDS: usize = 40;
+const COMMANDS: usize = 40;
 
 /// The volume that all services mount.
 const VOLUME: &str = "db";
@@ -32,7 +44,7 @@ const VOLUME: &str = "db";
 /// The first three machines are managers, which stay members. Those after the sixth join later.
 const MANAGERS: usize = 3;
 const MEMBERS: usize = 6;
-const MACHINES: usize = 8;
+pub(crate) const MACHINES: usize = 8;
 
 const TICK: Duration = Duration::from_millis(250);
 
@@ -60,14 +72,13 @@ struct Operator {
     at: usize,
 }
 
-/// Runs one seed in a cluster of this level. Returns the kind and the description of each violation.
-pub fn run(seed: u64, level: Level) -> Vec<(&'static str, String)> {
-    run_with(seed, level, Command::draw)
+pub(crate) fn run(options: Options) -> Report {
+    run_with(options, Command::draw)
 }
 
 /// Like [`run`], with nothing but failovers and returns.
-pub fn run_failovers(seed: u64, level: Level) -> Vec<(&'static str, String)> {
-    run_with(seed, level, |random| {
+pub(crate) fn run_failovers(options: Options) -> Report {
+    run_with(options, |random| {
         if random.random_ratio(1, 3) {
             Command::FailOver
         } else {
@@ -76,43 +87,40 @@ pub fn run_failovers(seed: u64, level: Level) -> Vec<(&'static str, String)> {
     })
 }
 
-fn run_with(
-    seed: u64,
-    level: Level,
-    draw: fn(&mut StdRng) -> Command,
-) -> Vec<(&'static str, String)> {
-    let mut operator = Operator::new(seed, level);
-    operator.wait_for_lost_nodes();
+fn run_with(options: Options, draw: fn(&mut StdRng) -> Command) -> Report {
+    let mut operator = Operator::new(options);
+    operator.sim.request_default_settings();
+    operator.advance(1);
     operator.perform(Command::Deploy);
     operator.advance(15);
+
     for _ in 0..COMMANDS {
-        if !operator.model.violations.is_empty() {
-            return operator.model.violations;
+        if !operator.sim.violations().is_empty() {
+            return operator.sim.report;
         }
         let command = draw(&mut operator.random);
         operator.perform(command);
+
         let pauses = [0, 0, 1, 3, 6, 12];
         let seconds = pauses.choose(&mut operator.random).copied();
         operator.advance(seconds.unwrap_or_default());
     }
-    operator.finish();
 
-    let mut violations = operator.model.violations;
-    let safety = operator.sim.violations().iter();
-    violations.extend(safety.map(|text| ("safety", text.clone())));
-    violations
+    operator.finish();
+    operator.sim.report
 }
 
 impl Operator {
-    fn new(seed: u64, level: Level) -> Self {
+    fn new(options: Options) -> Self {
+        let Options { seed, level, .. } = options;
         let mut sim = Sim::with_first_node(Options {
-            level,
-            ..Options::new(seed, MACHINES)
+            nodes: MACHINES,
+            ..options
         });
         (1..MEMBERS).for_each(|index| sim.join(index));
         sim.run_for(Duration::from_secs(10));
         if level < Level::CURRENT {
-            // It was founded without the record of a level.
+            // It was bootstrapped without the record of a level.
             sim.request(0, Write::RaiseLevel { to: level });
             sim.run_for(Duration::from_secs(1));
         }
@@ -127,15 +135,6 @@ impl Operator {
             cut: BTreeSet::new(),
             at: 0,
         }
-    }
-
-    /// Gives the cluster the policy that `shoal init` does.
-    fn wait_for_lost_nodes(&mut self) {
-        let cluster = self.manager().and_then(|control| control.store().cluster());
-        let cluster = cluster.expect("the first node runs").clone();
-        let cluster = Box::new(cluster.with_defaults());
-        self.send(Write::UpdateCluster { cluster });
-        self.advance(1);
     }
 
     /// Lets time pass, in which nodes work on their volumes and tasks write rows.
@@ -226,14 +225,16 @@ impl Operator {
 
         for _ in 0..REMEDIES_MAX {
             if self.model.is_written(&self.sim) {
-                return self.model.check_rows(&self.sim);
+                return self.model.check_rows(&mut self.sim);
             }
             self.follow_message();
             self.advance(20);
         }
         let message = self.message();
-        self.model
-            .violate("stuck", format!("no command continued from: {message}"));
+        self.sim.violate(
+            Invariant::AdviceWorks,
+            format!("no command continued from: {message}"),
+        );
     }
 
     /// Returns what the cluster says about the volume, or else about the tasks that wait.
@@ -250,6 +251,7 @@ impl Operator {
         message
     }
 
+    /// Types the command that the message recommends. Advice that names none fails the run, as the database stays down.
     fn follow_message(&mut self) {
         let message = self.message();
         tracing::info!(message, "the operator reads");

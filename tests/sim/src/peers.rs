@@ -12,17 +12,24 @@ use serde_json::{Value, json};
 use shoal_control::core::Control;
 use shoal_protocol::docker_api::NodeLoss;
 use shoal_protocol::record::SlotName;
-use shoal_protocol::write::Write;
-use shoal_protocol::{Kind, ObjectId, ServiceId};
+use shoal_protocol::{ObjectId, ServiceId};
 
-use super::{Options, Sim, spec};
+use crate::specs::create_network;
+use crate::{Invariant, Options, Report, Sim, Situation, create_from, spec};
+
+pub(crate) const REQUIRED: &[Situation] = &[
+    Situation::LossWithQuorumForecast,
+    Situation::LossOfQuorumForecast,
+    Situation::ProvisionalTaskStarted,
+    Situation::LinkCut,
+];
 
 /// Time after which a cluster has done all that it will do about a fault: it has covered for a node, or replaced a
 /// voter.
-const REACTION: u64 = 50;
+const REACTION_SECONDS: u64 = 50;
 
 /// Longest time until a cluster without faults has settled.
-const CALM: u64 = 120;
+const SETTLE_SECONDS: u64 = 120;
 
 /// Upper bound on the nodes that are killed in each of the two ways, as a large cluster takes long to simulate.
 const VICTIMS_MAX: usize = 8;
@@ -33,8 +40,8 @@ const NETWORK: ObjectId = ObjectId(1);
 const DATABASE: ServiceId = ServiceId(5);
 const SINGLETON: ServiceId = ServiceId(6);
 
-/// Runs one seed: of peers if it is even, else of one manager. Returns the kind and the description of each failure.
-pub fn run(options: Options) -> Vec<(&'static str, String)> {
+/// Runs one seed: of peers if it is even, else of one manager.
+pub(crate) fn run(options: Options) -> Report {
     let managers = if options.seed.is_multiple_of(2) {
         options.nodes
     } else {
@@ -47,7 +54,6 @@ pub fn run(options: Options) -> Vec<(&'static str, String)> {
         }),
         random: StdRng::seed_from_u64(options.seed ^ 0x67),
         wanted: BTreeMap::new(),
-        violations: Vec::new(),
     };
     run.create_services();
 
@@ -62,20 +68,16 @@ pub fn run(options: Options) -> Vec<(&'static str, String)> {
         run.kill(victim);
         run.end_faults_and_settle("the loss of one node");
     }
+
     run.kill_one_after_another();
     run.end_faults_and_settle("the loss of most nodes");
+
     for _ in 0..2 {
         run.split();
         run.end_faults_and_settle("a partition");
     }
 
-    let unsafe_steps = run
-        .sim
-        .violations()
-        .iter()
-        .map(|text| ("safety", text.clone()));
-    run.violations.extend(unsafe_steps);
-    run.violations
+    run.sim.report
 }
 
 struct Run {
@@ -83,34 +85,13 @@ struct Run {
     random: StdRng,
     /// The number of tasks of each service while all nodes are up.
     wanted: BTreeMap<ServiceId, u64>,
-    violations: Vec<(&'static str, String)>,
 }
 
 impl Run {
     fn create_services(&mut self) {
-        let cluster = self
-            .observer(usize::MAX)
-            .store()
-            .cluster()
-            .expect("the cluster is formed")
-            .clone();
-        self.sim.request(
-            0,
-            Write::UpdateCluster {
-                cluster: Box::new(cluster.with_defaults()),
-            },
-        );
-        let spec_of_network = r#"{"Name":"net","Driver":"overlay"}"#.to_owned();
-        self.sim.request(
-            0,
-            Write::CreateObject {
-                kind: Kind::Network,
-                id: NETWORK,
-                spec: spec_of_network,
-                data: Vec::new(),
-                key_generation: 0,
-            },
-        );
+        self.sim.request_default_settings();
+        let network = json!({"Name": "net", "Driver": "overlay"});
+        self.sim.request(0, create_network(NETWORK, &network));
         self.advance(1);
 
         let nodes = self.sim.len() as u64;
@@ -122,6 +103,7 @@ impl Run {
             .expect("there are nodes")
             .id;
         let large = self.random.random_range(1..=nodes.min(4));
+
         self.create(1, some, |spec| {
             spec["TaskTemplate"]["Networks"] = json!([{"Target": NETWORK.to_string()}])
         });
@@ -148,14 +130,7 @@ impl Run {
         let mut spec = spec(&format!("s{id}"), tasks, 0);
         change(&mut spec);
         self.wanted.insert(ServiceId(id), tasks);
-        self.sim.request(
-            0,
-            Write::CreateService {
-                id: ServiceId(id),
-                spec: spec.to_string(),
-                credentials: None,
-            },
-        );
+        self.sim.request(0, create_from(ServiceId(id), &spec));
     }
 
     /// Returns the decisions of the first node that runs, other than `except`.
@@ -193,8 +168,8 @@ impl Run {
         }
         self.sim.crash_machine(victim);
         self.advance(4);
-        self.close_dead_links();
-        self.advance(REACTION);
+        self.sim.close_dead_links();
+        self.advance(REACTION_SECONDS);
 
         self.check_forecast(&forecast, &expected, victim);
         self.check_converged(&BTreeSet::from_iter(0..self.sim.len()));
@@ -208,16 +183,17 @@ impl Run {
     ) {
         let actual = self.tasks_by_service();
         let has_quorum = self.observer(victim).has_quorum(self.sim.now().time);
+        self.sim.cover(if forecast.keeps_quorum {
+            Situation::LossWithQuorumForecast
+        } else {
+            Situation::LossOfQuorumForecast
+        });
+
         if actual != *expected || has_quorum != forecast.keeps_quorum {
-            let numbers = |tasks: &BTreeMap<ServiceId, u64>| {
-                Vec::from_iter(tasks.iter().map(|(id, tasks)| (id.0, *tasks)))
-            };
             let text = format!(
-                "without n{victim}: {:?} and quorum {has_quorum}, not {:?}: {forecast:?}",
-                numbers(&actual),
-                numbers(expected)
+                "without n{victim}: {actual:?} and quorum {has_quorum}, not {expected:?}: {forecast:?}"
             );
-            self.violate("forecast", text);
+            self.sim.violate(Invariant::ForecastComesTrue, text);
         }
     }
 
@@ -233,7 +209,7 @@ impl Run {
         order
             .into_iter()
             .for_each(|victim| self.sim.crash_machine(victim));
-        self.advance(REACTION);
+        self.advance(REACTION_SECONDS);
 
         let mut before = self.tasks_by_service();
         let is_boot = self.random.random::<bool>();
@@ -246,7 +222,7 @@ impl Run {
             self.sim.crash_machine(last);
             self.sim.start(last);
         }
-        self.advance(REACTION);
+        self.advance(REACTION_SECONDS);
 
         // What must run once needs a quorum after a boot, and a singleton at least half of the nodes.
         if is_boot && !self.observer(usize::MAX).has_quorum(self.sim.now().time) {
@@ -256,8 +232,8 @@ impl Run {
             });
         }
         if self.tasks_by_service() != before {
-            self.violate(
-                "alone",
+            self.sim.violate(
+                Invariant::LastNodeRestartsTasks,
                 format!("n{last} runs {:?}, not {before:?}", self.tasks_by_service()),
             );
         }
@@ -281,7 +257,7 @@ impl Run {
             }
             self.advance(4);
             if !is_one_way {
-                self.close_dead_links();
+                self.sim.close_dead_links();
             }
 
             let at = self.random.random_range(0..nodes);
@@ -301,15 +277,9 @@ impl Run {
             }
         }
 
-        self.advance(REACTION);
+        self.advance(REACTION_SECONDS);
         self.check_converged(&one);
         self.check_converged(&other);
-    }
-
-    fn close_dead_links(&mut self) {
-        for one in 0..self.sim.len() {
-            (0..one).for_each(|other| self.sim.close_if_dead(one, other));
-        }
     }
 
     /// Ends all faults, and waits until each task runs once and none is provisional.
@@ -320,14 +290,15 @@ impl Run {
             (0..self.sim.len()).for_each(|peer| self.sim.reset(at, peer));
         }
 
-        for _ in 0..CALM {
+        for _ in 0..SETTLE_SECONDS {
             self.advance(1);
             if self.sim.why_unsettled(&self.wanted).is_none() && self.sim.is_formed() {
                 return;
             }
         }
         let why = self.sim.why_unsettled(&self.wanted);
-        self.violate("unsettled", format!("after {after}: {why:?}"));
+        self.sim
+            .violate(Invariant::Converges, format!("after {after}: {why:?}"));
     }
 
     /// Lets time pass, and checks what has to hold at every moment.
@@ -339,7 +310,10 @@ impl Run {
             let tasks = self.tasks_by_service();
             for service in [DATABASE, SINGLETON] {
                 if tasks.get(&service) > Some(&1) {
-                    self.violate("twice", format!("service {} runs twice", service.0));
+                    self.sim.violate(
+                        Invariant::OneTaskPerSlot,
+                        format!("service {} runs twice", service.0),
+                    );
                 }
             }
             let hosts = self.sim.hosts().iter();
@@ -348,8 +322,8 @@ impl Run {
                 .count()
                 > 1
             {
-                self.violate(
-                    "empty",
+                self.sim.violate(
+                    Invariant::NoStartOnEmptyVolume,
                     "the database was started without its data".to_owned(),
                 );
             }
@@ -366,8 +340,8 @@ impl Run {
         slots.sort();
         if let Some(pair) = slots.windows(2).find(|pair| pair[0] == pair[1]) {
             let (service, slot) = pair[0];
-            self.violate(
-                "duplicate",
+            self.sim.violate(
+                Invariant::OneTaskPerSlot,
                 format!("s{}.{slot} runs twice among {side:?}", service.0),
             );
         }
@@ -385,13 +359,5 @@ impl Run {
             *tasks.entry(service).or_default() += 1;
         }
         tasks
-    }
-
-    fn violate(&mut self, kind: &'static str, text: String) {
-        tracing::error!("{text}");
-        if self.violations.iter().all(|(seen, _)| *seen != kind) {
-            self.violations
-                .push((kind, format!("at {:?}: {text}", self.sim.now().time)));
-        }
     }
 }

@@ -1,13 +1,15 @@
 //! Requests that change the roles of simulated nodes, and the replacement of the cluster's keys.
 
+use rand::RngExt;
+use rand::rngs::StdRng;
 use shoal_control::core::{RequestId, keys};
-use shoal_protocol::spec::NodeSpec;
+use shoal_protocol::ServiceId;
+use shoal_protocol::spec::{Availability, NodeSpec};
 use shoal_protocol::token::Role;
-use shoal_protocol::write::{CredentialsChange, Write};
-use shoal_protocol::{NodeId, ServiceId};
+use shoal_protocol::write::Write;
 
-use super::Sim;
 use super::certificates::root_name;
+use super::{Sim, Situation, update};
 
 impl Sim {
     /// Makes the next key generation, encrypted for the linked managers, and requests that it is written.
@@ -19,24 +21,20 @@ impl Sim {
         let Some(cluster) = store.cluster().filter(|cluster| self.opens(index, cluster)) else {
             return;
         };
-        let linked = |id: NodeId| {
-            let mut others = self
-                .hosts
-                .iter()
-                .enumerate()
-                .filter(|(_, host)| host.id == id && host.is_running());
-            others.any(|(at, _)| self.linked(index, at))
-        };
+
         let mut next = cluster.next_key_generation();
         next.root_pem = root_name(next.key_generation, host.id, self.now);
         let owners = keys::next_owners(store, |id| {
-            (id == host.id || linked(id)).then(|| SEALED.to_vec())
+            let peer = *self.indices.get(&id)?;
+            let is_linked = self.hosts[peer].is_running() && self.linked(index, peer);
+            (peer == index || is_linked).then(|| SEALED.to_vec())
         });
         next.keys = owners
             .into_iter()
             .map(|(id, sealed)| (id, sealed.unwrap_or_default()))
             .collect();
-        self.counts.rotations += 1;
+
+        self.cover(Situation::KeysRotated);
         self.request(
             index,
             Write::UpdateCluster {
@@ -47,8 +45,32 @@ impl Sim {
 
     /// Sends a request to node `at` that gives `node` another role.
     pub fn set_role(&mut self, at: usize, node: usize, role: Role) -> Option<RequestId> {
-        self.counts.roles += 1;
+        self.cover(Situation::RoleChangeRequested);
         self.change_node(at, node, |spec| spec.role = role)
+    }
+
+    /// Sends a request to node `at` that promotes a random node or, less often, demotes it.
+    pub(super) fn set_random_role(&mut self, at: usize, random: &mut StdRng) {
+        let node = random.random_range(0..self.len());
+        let role = if random.random_range(0..3) == 0 {
+            Role::Worker
+        } else {
+            Role::Manager
+        };
+        self.set_role(at, node, role);
+    }
+
+    /// Sends a request to node `at` that sets the availability of `node`, unless it has that already.
+    pub(super) fn ensure_availability(
+        &mut self,
+        at: usize,
+        node: usize,
+        availability: Availability,
+    ) {
+        let spec = self.hosts[at].store().node_spec(self.hosts[node].id);
+        if spec.is_some_and(|spec| spec.availability != availability) {
+            self.change_node(at, node, |spec| spec.availability = availability);
+        }
     }
 
     /// Sends a request to node `at` that changes the record of `node`.
@@ -72,29 +94,16 @@ impl Sim {
         let object = self.hosts[at].control()?.store().service(id)?;
         let mut spec: serde_json::Value = serde_json::from_str(&object.spec).ok()?;
         spec["TaskTemplate"]["ForceUpdate"] = object.index.into();
-        let version = object.index;
-        let spec = spec.to_string();
-        let credentials = CredentialsChange::Keep;
-        Some(self.request(
-            at,
-            Write::UpdateService {
-                id,
-                version,
-                spec,
-                rollback: false,
-                credentials,
-            },
-        ))
+        let write = update(id, object.index, &spec);
+        Some(self.request(at, write))
     }
 
     /// Returns the nodes that consider themselves managers.
     pub fn managers(&self) -> Vec<usize> {
-        let acts = |at: &usize| {
-            self.hosts[*at]
-                .control()
+        self.hosts_where(|host| {
+            host.control()
                 .is_some_and(|control| control.role() == Role::Manager)
-        };
-        (0..self.hosts.len()).filter(acts).collect()
+        })
     }
 }
 

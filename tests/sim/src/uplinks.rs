@@ -12,7 +12,7 @@ use shoal_control::view::{PathSample, ProbeOutcome};
 use shoal_protocol::message::PeerMessage;
 use shoal_protocol::{NodeId, Time, codec};
 
-use super::{Bottleneck, HostEvent, Sim};
+use super::{Bottleneck, Sim};
 
 /// What Linux adds at least to the round-trip time for its first retransmission.
 const RETRANSMISSION_MIN: Duration = Duration::from_millis(200);
@@ -203,17 +203,6 @@ impl Sim {
                 },
             );
         }
-    }
-
-    fn queue_event(&mut self, after: Duration, index: usize, event: Event) {
-        self.queue(
-            after,
-            index,
-            HostEvent::Event {
-                life: self.hosts[index].life,
-                event: Box::new(event),
-            },
-        );
     }
 
     fn round_trip(&self, a: usize, b: usize) -> Duration {

@@ -3,7 +3,6 @@
 //! The data of a volume are a list of numbers. Each step takes effect at once, at a random time.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use rand::RngExt;
 use shoal_control::core::Event;
@@ -16,7 +15,7 @@ use shoal_protocol::volume::{
 use shoal_protocol::{NodeId, Time};
 
 use super::watchdog::Watchdog;
-use super::{HostEvent, Sim};
+use super::{Sim, Situation};
 
 /// A volume on a simulated disk.
 #[derive(Debug, Clone, Default)]
@@ -171,21 +170,12 @@ impl Sim {
                 }
             }
             self.step_moves(index);
+
             let host = &self.hosts[index];
-            let Some(control) = host.control() else {
-                continue;
-            };
-            let event = Box::new(Event::Status(Box::new(
-                host.storage.report(control.local_status().clone()),
-            )));
-            self.queue(
-                Duration::ZERO,
-                index,
-                HostEvent::Event {
-                    life: host.life,
-                    event,
-                },
-            );
+            if let Some(control) = host.control() {
+                let status = host.storage.report(control.local_status().clone());
+                self.send_event(index, Event::Status(Box::new(status)));
+            }
         }
     }
 
@@ -202,28 +192,32 @@ impl Sim {
 
     /// Returns true if a container may be created, and creates its missing volumes then, as a driver does.
     pub(super) fn admit_to_volumes(&mut self, index: usize, container: &ContainerPlan) -> bool {
-        let identity = |name: &String| self.hosts[index].storage.volumes.get(name)?.identity;
-        let admits = |name: &String| {
-            self.standby_plan(index)
-                .is_none_or(|plan| plan.admits(container.service, name, identity(name)))
-        };
-        let id = self.hosts[index].id;
-        let is_arriving = |name: &String| {
-            let mut sources = self.hosts.iter().filter(|host| host.is_running());
-            sources.any(|host| host.storage.leaving.get(name) == Some(&id))
-        };
-        let is_able =
-            self.holds_leases(index, container) && !self.hosts[index].storage.refuses_tasks;
-        let is_admitted =
-            mounted(container).all(|name| is_able && admits(name) && !is_arriving(name));
-        for name in mounted(container).filter(|_| is_admitted) {
-            self.hosts[index]
-                .storage
-                .volumes
-                .entry(name.clone())
-                .or_default();
+        if !mounted(container).all(|name| self.may_mount(index, container, name)) {
+            return false;
         }
-        is_admitted
+
+        let volumes = &mut self.hosts[index].storage.volumes;
+        for name in mounted(container) {
+            volumes.entry(name.clone()).or_default();
+        }
+        true
+    }
+
+    fn may_mount(&self, index: usize, container: &ContainerPlan, name: &str) -> bool {
+        let host = &self.hosts[index];
+        let mut sources = self.hosts.iter().filter(|source| source.is_running());
+        let is_arriving = sources.any(|source| source.storage.leaving.get(name) == Some(&host.id));
+        if is_arriving || host.storage.refuses_tasks || !self.holds_leases(index, container) {
+            return false;
+        }
+
+        let identity = host
+            .storage
+            .volumes
+            .get(name)
+            .and_then(|volume| volume.identity);
+        self.standby_plan(index)
+            .is_none_or(|plan| plan.admits(container.service, name, identity))
     }
 
     pub(super) fn standby_plan(&self, index: usize) -> Option<&Plan> {
@@ -263,6 +257,7 @@ impl Sim {
                 volume.identity = volume.identity.map(Identity::next);
                 source.departed.insert(name.clone(), (now, id));
                 self.hosts[to].storage.volumes.insert(name, volume);
+                self.cover(Situation::VolumeMoved);
             }
         }
     }
@@ -304,6 +299,7 @@ impl Sim {
             Step::SetAside(name) => {
                 let volume = storage.volumes.remove(&name);
                 storage.set_aside(&name, volume.map(|volume| volume.rows));
+                self.cover(Situation::VolumeSetAside);
             }
             Step::Promote(name, identity) => {
                 let (_, rows) = storage
@@ -312,6 +308,7 @@ impl Sim {
                     .expect("only a copy is promoted");
                 storage.promoted.push((identity, rows.len()));
                 storage.replace(&name, identity, rows);
+                self.cover(Situation::CopyPromoted);
             }
             Step::AnswerRecall(name, at) => {
                 let is_written = storage.is_written_since_promotion(&name);
@@ -327,10 +324,12 @@ impl Sim {
                     .remove(&chosen)
                     .expect("only a volume is adopted");
                 storage.replace(&name, identity, volume.rows);
+                self.cover(Situation::VolumeAdopted);
             }
             Step::RemovePartialCopy(name) | Step::RemoveCopy(name, _) => {
                 let copy = storage.copies.remove(&name);
                 storage.removed_copies.extend(copy.map(|(_, rows)| rows));
+                self.cover(Situation::CopyRemoved);
             }
             Step::SetCopyAside(name) => {
                 let copy = storage.copies.remove(&name);
@@ -340,35 +339,37 @@ impl Sim {
         }
     }
 
-    fn replicate(
-        &mut self,
-        index: usize,
-        Replication {
-            primary, volumes, ..
-        }: Replication,
-    ) {
-        let from = self.indices[&primary];
+    /// Copies all volumes of a replication from their primary, or none.
+    fn replicate(&mut self, index: usize, replication: Replication) {
+        let primary = self.indices[&replication.primary];
         let round = self.random.random();
         let taken = self.hosts[index].clock(self.now()).wall;
-        let read = |(name, identity): (String, Identity)| {
-            let plan = self
-                .standby_plan(from)
-                .filter(|_| from == index || self.linked(from, index))?;
-            let volume = self.hosts[from].storage.volumes.get(&name)?;
-            let is_sent =
-                volume.identity == Some(identity) && plan.is_primary(&name, volume.identity);
+
+        let mut copies = Vec::new();
+        for (name, identity) in replication.volumes {
+            let Some(rows) = self.rows_to_send(primary, &name, identity) else {
+                return;
+            };
             let copy = StandbyCopy {
                 identity,
                 round,
                 taken,
                 ..StandbyCopy::default()
             };
-            is_sent.then(|| (name, (copy, volume.rows.clone())))
-        };
-        let copies: Option<Vec<_>> = volumes.into_iter().map(read).collect();
-        self.hosts[index]
-            .storage
-            .copies
-            .extend(copies.into_iter().flatten());
+            copies.push((name, (copy, rows)));
+        }
+
+        if self.responds_to(index, primary) {
+            self.hosts[index].storage.copies.extend(copies);
+        }
+    }
+
+    /// Returns the rows of a volume, if a host is its primary and has it with this identity.
+    fn rows_to_send(&self, primary: usize, name: &str, identity: Identity) -> Option<Vec<u64>> {
+        let volume = self.hosts[primary].storage.volumes.get(name)?;
+        let is_primary = self
+            .standby_plan(primary)?
+            .is_primary(name, volume.identity);
+        (is_primary && volume.identity == Some(identity)).then(|| volume.rows.clone())
     }
 }

@@ -7,7 +7,7 @@ use shoal_control::volumes::fence::{Deadlines, Lease, VolumeLeases};
 use shoal_protocol::TaskId;
 use shoal_protocol::volume::Fence;
 
-use super::Sim;
+use super::{Sim, Situation};
 
 /// The leases of a machine.
 #[derive(Debug, Default)]
@@ -66,6 +66,9 @@ impl Sim {
 
         let tasks: Vec<TaskId> = late.map(|plan| plan.task).collect();
         for task in tasks {
+            if self.hosts[index].running().any(|running| running == task) {
+                self.cover(Situation::WriterFenced);
+            }
             self.kill_container(index, task);
         }
     }

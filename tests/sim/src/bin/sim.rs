@@ -4,14 +4,15 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use clap::{Parser, ValueEnum};
+use clap::Parser;
 use shoal_control::topology::MESH_LIMIT_DEFAULT;
-use shoal_protocol::Level;
-use shoal_sim::rivals::{Mix, run};
-use shoal_sim::{Counts, Options, clocks, cuts, operator, outage, peers, storm, trace, upgrades};
+use shoal_sim::{Coverage, Invariant, Options, Scenario, Violation, trace};
 
 /// Upper bound on the seeds that are printed for each kind of violation.
 const SEEDS_NAMED_MAX: usize = 12;
+
+/// Upper bound on the violations of each invariant that are printed in full.
+const EXAMPLES_MAX: usize = 3;
 
 /// Replay seeds of the simulated cluster
 #[derive(Debug, Parser)]
@@ -39,42 +40,32 @@ struct Args {
     /// Duration of the faults in simulated seconds
     #[arg(long, default_value_t = 40)]
     storm: u64,
-    /// Print what happens and what the nodes log: `info` for the faults and the answers, `debug` for each decision
+    /// Print what happens and what the nodes log: `info` for the faults and the responses, `debug` for each decision
     #[arg(long, value_name = "LEVEL")]
     log: Option<String>,
 }
 
-#[derive(Debug, Clone, Copy, ValueEnum)]
-enum Scenario {
-    /// Clients compete for the same objects while all kinds of faults occur
-    Rivals,
-    /// A minority is cut off for a while, without any other fault
-    Cuts,
-    /// Clocks are wrong by up to 30 years while nodes restart and keys are replaced
-    Clocks,
-    /// A random operator works with a database's services, volumes and nodes while machines fail
-    Operator,
-    /// A tenth of the nodes lose their power at once
-    Outage,
-    /// Peers, or one manager and its workers, lose any node and then their quorum
-    Peers,
-    /// Services are created and removed while nodes and links fail
-    Storm,
-    /// Nodes are upgraded and set back in any order, without any other fault
-    Upgrades,
-}
-
 impl Args {
-    /// Returns the options of a seed, whose cluster has `usual` nodes unless the command line says otherwise.
-    fn options(&self, seed: u64, usual: u64) -> Options {
-        let least = self.nodes.unwrap_or(usual as usize) as f64;
+    /// Returns the scenario's options for a seed, with those of the command line.
+    fn options(&self, seed: u64) -> Options {
+        let defaults = self.scenario.options(seed);
+
         // The inverse of the size is spread evenly, because the time of a run grows with its square.
+        let least = self.nodes.unwrap_or(defaults.nodes) as f64;
         let most = self.up_to.map_or(least, |most| most as f64);
         let part = (seed % 100) as f64 / 99.0;
-        let nodes = (1.0 / ((1.0 - part) / least + part / most)).round() as usize;
         Options {
+            nodes: (1.0 / ((1.0 - part) / least + part / most)).round() as usize,
             mesh_limit: self.mesh_limit,
-            ..Options::new(seed, nodes)
+            fault_period: Duration::from_secs(self.storm),
+            ..defaults
+        }
+    }
+
+    fn is_last(&self, seed: u64, elapsed: Duration) -> bool {
+        match self.seconds {
+            Some(seconds) => elapsed.as_secs() >= seconds,
+            None => seed >= self.last.unwrap_or(self.seed),
         }
     }
 }
@@ -84,95 +75,46 @@ fn main() -> anyhow::Result<ExitCode> {
     if let Some(filter) = &args.log {
         trace::enable(filter)?;
     }
+
     let started = Instant::now();
-    let is_wanted = |seed: &u64| match args.seconds {
-        Some(seconds) => *seed == args.seed || started.elapsed().as_secs() < seconds,
-        None => *seed <= args.last.unwrap_or(args.seed),
-    };
-    let mut seeds = 0;
-    let mix = Mix {
-        storm: args.storm,
-        ..Mix::all()
-    };
-    let mut found: BTreeMap<&str, Vec<(u64, String)>> = BTreeMap::new();
-    let mut counts = Counts::default();
-    let mut answers = [0; 4];
-    let mut simulated = Duration::ZERO;
-    for seed in (args.seed..=u64::MAX).take_while(is_wanted) {
-        seeds += 1;
-        let violations = match args.scenario {
-            Scenario::Cuts => cuts::run(seed),
-            Scenario::Operator => operator::run(seed, Level::CURRENT),
-            Scenario::Upgrades => upgrades::run_with(args.options(seed, 3 + seed % 4)).violations,
-            Scenario::Outage => outage::run(args.options(seed, 40)),
-            Scenario::Peers => peers::run(args.options(seed, 2 + seed / 2 % 7)),
-            Scenario::Clocks => {
-                let outcome = clocks::run(seed);
-                counts += outcome.counts;
-                simulated = simulated.max(outcome.whole_after);
-                outcome.violations
-            }
-            Scenario::Storm => {
-                let report = storm::run(args.options(seed, 3 + seed % 7));
-                counts += report.counts;
-                report
-                    .violations
-                    .into_iter()
-                    .map(|text| ("storm", text))
-                    .collect()
-            }
-            Scenario::Rivals => {
-                let outcome = run(args.options(seed, 3 + seed % 5), mix);
-                counts += outcome.counts;
-                simulated += outcome.simulated;
-                answers
-                    .iter_mut()
-                    .zip(outcome.answers)
-                    .for_each(|(sum, count)| *sum += count);
-                outcome.violations
-            }
-        };
-        violations
-            .into_iter()
-            .for_each(|(kind, text)| found.entry(kind).or_default().push((seed, text)));
-    }
-    match args.scenario {
-        Scenario::Cuts => println!("{seeds} seeds, with a cut in each"),
-        Scenario::Operator => println!(
-            "{seeds} seeds, with {} commands in each",
-            operator::COMMANDS
-        ),
-        Scenario::Outage => println!("{seeds} seeds, with an outage in each"),
-        Scenario::Peers => println!("{seeds} seeds, with losses and partitions in each"),
-        Scenario::Upgrades => println!("{seeds} seeds, with an upgrade in each"),
-        Scenario::Clocks => {
-            println!("{seeds} seeds, whole after {simulated:?} at most, {counts:?}")
+    let mut coverage = Coverage::default();
+    let mut found: BTreeMap<Invariant, BTreeMap<u64, Violation>> = BTreeMap::new();
+    for seed in args.seed..=u64::MAX {
+        let report = args.scenario.run(args.options(seed));
+        coverage.merge(&report.coverage);
+        for violation in report.violations {
+            let by_seed = found.entry(violation.invariant).or_default();
+            by_seed.entry(seed).or_insert(violation);
         }
-        Scenario::Storm => println!("{seeds} seeds, {counts:?}"),
-        Scenario::Rivals => {
-            let [done, denied, refused, unsure] = answers;
-            println!(
-                "{seeds} seeds, {:.1} simulated hours, {counts:?}",
-                simulated.as_secs_f64() / 3600.0
-            );
-            println!("writes: {done} done, {denied} denied, {refused} refused, {unsure} unsure");
+
+        if args.is_last(seed, started.elapsed()) {
+            println!("{}, seeds {} to {seed}:", args.scenario, args.seed);
+            break;
         }
     }
-    for (kind, seen) in &found {
-        let mut seeds: Vec<u64> = seen.iter().map(|(seed, _)| *seed).collect();
-        seeds.dedup();
-        println!(
-            "{kind}: {} times, seeds {:?}",
-            seen.len(),
-            &seeds[..seeds.len().min(SEEDS_NAMED_MAX)]
-        );
-        seen.iter()
-            .take(3)
-            .for_each(|(seed, text)| println!("  {seed}: {text}"));
+
+    print!("{coverage}");
+    for situation in coverage.missing(args.scenario.required()) {
+        println!("    never {situation:?}");
     }
+    for (invariant, by_seed) in &found {
+        print_violations(*invariant, by_seed);
+    }
+
     Ok(if found.is_empty() {
         ExitCode::SUCCESS
     } else {
         ExitCode::FAILURE
     })
+}
+
+fn print_violations(invariant: Invariant, by_seed: &BTreeMap<u64, Violation>) {
+    let first = Vec::from_iter(by_seed.keys().take(SEEDS_NAMED_MAX));
+    println!(
+        "{} seeds violate {invariant:?}, such as {first:?}",
+        by_seed.len()
+    );
+    for (seed, violation) in by_seed.iter().take(EXAMPLES_MAX) {
+        println!("  {seed}: {violation}");
+    }
 }

@@ -14,6 +14,7 @@ use shoal_protocol::write::{CredentialsChange, Write};
 use shoal_protocol::{Level, ServiceId};
 
 use super::{MACHINES, MANAGERS, Membership, Operator, VOLUME};
+use crate::Invariant;
 use crate::volumes::Volume;
 
 /// The service whose data the volume holds, that of a second stack with the same file, and one that only reads.
@@ -440,8 +441,14 @@ impl Operator {
                 .filter(|name| set_aside_from(name).is_none() && !is_kept)
             {
                 let host = &self.sim.hosts[index];
-                if is_single && !host.uses_volume(name) {
-                    self.model.check_pruning(&host.storage.volumes[name]);
+                if is_single
+                    && !host.uses_volume(name)
+                    && self.model.is_needed(&host.storage.volumes[name])
+                {
+                    self.sim.violate(
+                        Invariant::PruneKeepsData,
+                        format!("{name} is pruned on n{index}"),
+                    );
                 }
                 self.remove_volume(index, name);
             }

@@ -11,8 +11,8 @@ use shoal_protocol::write::WriteError;
 use shoal_protocol::{ServiceId, TaskId};
 
 use super::VOLUME;
-use crate::Sim;
 use crate::volumes::Volume;
+use crate::{Invariant, Sim, Situation};
 
 /// Ticks without a fault after which the cluster has heard of all volumes.
 const SETTLED_TICKS: u32 = 40;
@@ -20,7 +20,6 @@ const SETTLED_TICKS: u32 = 40;
 /// The rows, and what a user has said about them.
 #[derive(Debug, Default)]
 pub(super) struct Model {
-    pub(super) violations: Vec<(&'static str, String)>,
     /// The machine that is on the wrong side of a recovery.
     pub(super) stray: Option<usize>,
     /// The tasks that it started there, until the majority has had time to stop them.
@@ -89,11 +88,6 @@ fn spread_tasks(sim: &Sim) -> Vec<TaskId> {
 }
 
 impl Model {
-    pub(super) fn violate(&mut self, kind: &'static str, text: String) {
-        tracing::error!(kind, text, "the rule is broken");
-        self.violations.push((kind, text));
-    }
-
     /// Returns true if there are data that the cluster has to remember.
     pub(super) fn is_established(&self) -> bool {
         self.head.is_some()
@@ -197,7 +191,7 @@ impl Model {
                 |other: &Writer| other.host == writer.host && other.service != writer.service;
             if writers.iter().any(is_rival) {
                 let text = format!("two services write to the volume of node {}", writer.host);
-                self.violate("two writers", text);
+                sim.violate(Invariant::OneWriterPerVolume, text);
             }
             self.check_fence(sim, writer);
             self.write(sim, writer);
@@ -207,7 +201,7 @@ impl Model {
         }
     }
 
-    fn note_failovers(&mut self, sim: &Sim) {
+    fn note_failovers(&mut self, sim: &mut Sim) {
         for (identity, _) in sim.hosts.iter().flat_map(|host| &host.storage.promoted) {
             if self.seen.contains(identity) {
                 continue;
@@ -217,6 +211,7 @@ impl Model {
                 && self.stray.is_none()
                 && self.promotions.iter().all(|(_, asked)| asked != identity)
             {
+                sim.report.coverage.record(Situation::FailedOver);
                 self.failovers.push(*identity);
                 self.promotions.push((None, *identity));
             }
@@ -224,14 +219,14 @@ impl Model {
     }
 
     /// Checks that nothing writes to a volume whose copy has taken over without an operator.
-    fn check_fence(&mut self, sim: &Sim, writer: &Writer) {
+    fn check_fence(&self, sim: &mut Sim, writer: &Writer) {
         let own = sim.hosts[writer.host].storage.volumes[VOLUME].identity;
         let is_superseded = self.failovers.iter().any(|next| {
             own.is_some_and(|own| own.id == next.id && own.generation < next.generation)
         });
         if is_superseded && !self.is_stray(writer) {
-            self.violate(
-                "unfenced",
+            sim.violate(
+                Invariant::FormerPrimaryIsFenced,
                 format!(
                     "node {} writes after the promotion of its copy",
                     writer.host
@@ -257,11 +252,12 @@ impl Model {
             self.head = Some(row);
         } else if is_new && self.head.is_some() {
             let (host, head, last) = (writer.host, self.head, volume.rows.last());
-            let kind = if last.is_none() { "empty" } else { "older" };
-            self.violate(
-                kind,
-                format!("node {host} starts a task on row {last:?}, not {head:?}"),
-            );
+            let invariant = match last {
+                None => Invariant::NoStartOnEmptyVolume,
+                Some(_) => Invariant::NoStartOnOlderData,
+            };
+            let detail = format!("node {host} starts a task on row {last:?}, not {head:?}");
+            sim.report.add(invariant, sim.now, detail);
         }
         volume.rows.push(row);
         self.kept.insert(row);
@@ -301,30 +297,28 @@ impl Model {
             let has_copy = sim.hosts.iter().any(|host| !host.storage.copies.is_empty());
             if !has_volume || !has_copy && !sim.hosts[index].storage.needs_room {
                 let last = rows.last();
-                self.violate(
-                    "copy",
+                sim.violate(
+                    Invariant::NeededCopyIsKept,
                     format!("node {index} removed its copy of row {last:?}"),
                 );
             }
         }
     }
 
-    /// Checks that pruning may remove a volume although its service exists.
-    pub(super) fn check_pruning(&mut self, volume: &Volume) {
-        if self.has_head(volume) && self.promotions.is_empty() && self.creations.is_empty() {
-            self.violate("pruned", "pruning removes the data of a service".to_owned());
-        }
+    /// Returns true if a volume holds the data, and no user has agreed to continue without it.
+    pub(super) fn is_needed(&self, volume: &Volume) -> bool {
+        self.has_head(volume) && self.promotions.is_empty() && self.creations.is_empty()
     }
 
     /// Checks that each row which no user has removed is on some disk.
-    pub(super) fn check_rows(&mut self, sim: &Sim) {
+    pub(super) fn check_rows(&self, sim: &mut Sim) {
         let volumes = sim
             .hosts
             .iter()
             .flat_map(|host| host.storage.volumes.values());
         let stored: BTreeSet<u64> = volumes.flat_map(|volume| &volume.rows).copied().collect();
         if let Some(row) = self.kept.difference(&stored).next().copied() {
-            self.violate("removed", format!("no disk has row {row}"));
+            sim.violate(Invariant::RowsAreKept, format!("no disk has row {row}"));
         }
     }
 }

@@ -1,158 +1,127 @@
-//! Compares the answers that clients got with the cluster's final state.
+//! Compares the responses that clients got with the cluster's final state.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_control::store::Store;
 use shoal_protocol::{ServiceId, Time};
 
-use super::{Clients, LISTS, Op, Operation, Outcome, Reply, Sim, log_of};
+use super::{Attempt, LISTS, Operation, Reply, tags_of};
+use crate::{Invariant, Report};
 
-/// Adds a violation to the outcome for each answer that the final state contradicts.
-pub(super) fn check(sim: &Sim, clients: &Clients, outcome: &mut Outcome) {
-    let Some(control) = sim.hosts().iter().find_map(|host| host.control()) else {
-        return;
+/// Adds a violation to the report for each response that the final state contradicts.
+pub(super) fn check(store: &Store, attempts: &[Attempt], now: Time, report: &mut Report) {
+    let mut checker = Checker {
+        store,
+        attempts,
+        now,
+        report,
     };
-    for op in clients.ops.values() {
-        let answer = match &op.answered {
-            Some((_, Reply::Done)) => 0,
-            Some((_, Reply::Denied(_))) => 1,
-            Some((_, Reply::Refused)) => 2,
-            Some((_, Reply::Unsure)) | None => 3,
-        };
-        outcome.answers[answer] += 1;
+    for list in 1..=LISTS {
+        checker.check_list(ServiceId(list));
     }
-    let mut check = Check {
-        store: control.store(),
-        clients,
-        violations: &mut outcome.violations,
-    };
-    (1..=LISTS).map(ServiceId).for_each(|list| check.list(list));
-    check.names();
-    check.services();
+    checker.check_names();
+    checker.check_services();
 }
 
-struct Check<'a> {
+struct Checker<'a> {
     store: &'a Store,
-    clients: &'a Clients,
-    violations: &'a mut Vec<(&'static str, String)>,
+    attempts: &'a [Attempt],
+    now: Time,
+    report: &'a mut Report,
 }
 
-impl Check<'_> {
-    fn violation(&mut self, kind: &'static str, text: String) {
-        self.violations.push((kind, text));
+impl Checker<'_> {
+    fn violate(&mut self, invariant: Invariant, detail: String) {
+        self.report.add(invariant, self.now, detail);
     }
 
-    /// Checks one answer against whether the change is in the final state.
-    fn response(&mut self, what: &str, op: &Op, is_there: bool) {
-        let asked = op.asked.0;
-        match &op.answered {
-            Some((at, Reply::Done)) if !is_there => {
-                self.violation(
-                    "lost",
-                    format!("{what}, asked {asked}, acknowledged {}", at.0),
-                );
-            }
-            Some((at, Reply::Denied(why))) if is_there => {
-                self.violation(
-                    "denied but done",
-                    format!("{what}, asked {asked}, denied {}: {why}", at.0),
-                );
-            }
-            Some((at, Reply::Refused)) if is_there => {
-                self.violation(
-                    "refused but done",
-                    format!("{what}, asked {asked}, refused {}", at.0),
-                );
-            }
-            Some(_) | None => {}
-        }
-    }
-
-    /// Checks a list. It must have every acknowledged tag once, in an order that the times of the requests allow, and
-    /// no tag that was denied or refused.
-    fn list(&mut self, list: ServiceId) {
-        let Some(object) = self.store.service(list) else {
-            return self.violation("lost", format!("list {} is gone", list.0));
+    fn check_reply(&mut self, attempt: &Attempt, has_happened: bool) {
+        let invariant = match (attempt.reply, has_happened) {
+            (Reply::Acknowledged, false) => Invariant::AcknowledgedWriteSurvives,
+            (Reply::Denied, true) => Invariant::DeniedWriteNeverHappens,
+            (Reply::Refused, true) => Invariant::RefusedWriteNeverHappens,
+            (Reply::Acknowledged, true)
+            | (Reply::Denied | Reply::Refused, false)
+            | (Reply::InDoubt, _) => return,
         };
-        let log = log_of(&object.spec);
-        let places: BTreeMap<&str, usize> = log
-            .iter()
-            .enumerate()
-            .map(|(place, tag)| (tag.as_str(), place))
-            .collect();
-        if places.len() != log.len() {
-            self.violation(
-                "twice",
-                format!("a tag is in list {} twice: {log:?}", list.0),
+        self.violate(invariant, format!("{attempt:?}"));
+    }
+
+    /// Checks that a list has every acknowledged tag once, in an order that the times of the requests allow, and no tag
+    /// that was denied or refused.
+    fn check_list(&mut self, id: ServiceId) {
+        let Some(tags) = tags_of(self.store, id) else {
+            return self.violate(
+                Invariant::AcknowledgedWriteSurvives,
+                format!("list {} is gone", id.0),
+            );
+        };
+        if BTreeSet::from_iter(&tags).len() != tags.len() {
+            self.violate(
+                Invariant::WritesAreLinearizable,
+                format!("a tag appears twice in {tags:?}"),
             );
         }
-        let mut done: Vec<(usize, Time, Time, &str)> = Vec::new();
-        for op in self.clients.ops.values() {
-            let Operation::Append { list: other, tag } = &op.what else {
-                continue;
-            };
-            if *other != list {
-                continue;
-            }
-            let place = places.get(tag.as_str());
-            self.response(&format!("{tag} of list {}", list.0), op, place.is_some());
-            if let (Some((at, Reply::Done)), Some(&place)) = (&op.answered, place) {
-                done.push((place, op.asked, *at, tag));
+
+        let mut acknowledged: BTreeMap<usize, &Attempt> = BTreeMap::new();
+        for attempt in self.attempts {
+            if let Operation::Append { list, tag } = &attempt.operation
+                && *list == id
+            {
+                let position = tags.iter().position(|other| other == tag);
+                self.check_reply(attempt, position.is_some());
+                if let (Some(position), Reply::Acknowledged) = (position, attempt.reply) {
+                    acknowledged.insert(position, attempt);
+                }
             }
         }
-        for (place, asked, _, tag) in &done {
-            if let Some((.., before)) = done
-                .iter()
-                .find(|(other, _, answered, _)| answered < asked && other > place)
-            {
-                self.violation(
-                    "order",
-                    format!(
-                        "{tag} was requested after {before} was acknowledged, and comes before it"
-                    ),
+
+        for (position, first) in &acknowledged {
+            for (_, second) in acknowledged.range(position + 1..) {
+                if second.responded < Some(first.sent) {
+                    self.violate(
+                        Invariant::WritesAreLinearizable,
+                        format!("{first:?} precedes {second:?}"),
+                    );
+                }
+            }
+        }
+    }
+
+    fn check_names(&mut self) {
+        let mut names = BTreeSet::new();
+        for (.., spec) in self.store.services() {
+            if !names.insert(&spec.name) {
+                self.violate(
+                    Invariant::NamesAreUnique,
+                    format!("two services are named {}", spec.name),
                 );
             }
         }
     }
 
-    fn names(&mut self) {
-        let mut names: BTreeMap<&str, Vec<ServiceId>> = BTreeMap::new();
-        for (id, _, spec) in self.store.services() {
-            names.entry(spec.name.as_str()).or_default().push(id);
-        }
-        for (name, ids) in names.into_iter().filter(|(_, ids)| ids.len() > 1) {
-            self.violation("name", format!("{name} belongs to {ids:?}"));
+    /// Checks that created services exist unless a client may have removed them, and that removed ones do not return.
+    fn check_services(&mut self) {
+        for attempt in self.attempts {
+            match attempt.operation {
+                Operation::Create { id } if self.store.service(id).is_some() => {
+                    self.check_reply(attempt, true)
+                }
+                Operation::Create { id } if !self.may_be_removed(id) => {
+                    self.check_reply(attempt, false)
+                }
+                Operation::Remove { id } if self.store.service(id).is_some() => {
+                    self.check_reply(attempt, false)
+                }
+                Operation::Create { .. } | Operation::Remove { .. } | Operation::Append { .. } => {}
+            }
         }
     }
 
-    /// Checks that created services exist unless a client may have removed them, and that removed services do not come
-    /// back.
-    fn services(&mut self) {
-        let mut removals: BTreeMap<ServiceId, Vec<&Op>> = BTreeMap::new();
-        for op in self.clients.ops.values() {
-            if let Operation::Remove { id } = op.what {
-                removals.entry(id).or_default().push(op);
-            }
-        }
-        for op in self.clients.ops.values() {
-            let Operation::Create { id } = op.what else {
-                continue;
-            };
-            let is_there = self.store.service(id).is_some();
-            let tried = removals.get(&id).map(Vec::as_slice).unwrap_or_default();
-            let is_certain =
-                |op: &&Op| matches!(op.answered, Some((_, Reply::Refused | Reply::Denied(_))));
-            let may_be_gone = !tried.iter().all(is_certain);
-            if is_there || !may_be_gone {
-                self.response(&format!("service {id}"), op, is_there);
-            }
-            if is_there
-                && tried
-                    .iter()
-                    .any(|op| matches!(op.answered, Some((_, Reply::Done))))
-            {
-                self.violation("back", format!("service {id} was removed"));
-            }
-        }
+    fn may_be_removed(&self, id: ServiceId) -> bool {
+        self.attempts.iter().any(|attempt| {
+            attempt.operation == Operation::Remove { id }
+                && matches!(attempt.reply, Reply::Acknowledged | Reply::InDoubt)
+        })
     }
 }

@@ -19,9 +19,9 @@ use shoal_protocol::lease::LeaseId;
 use shoal_protocol::value::ClusterObject;
 use shoal_protocol::write::Write;
 use shoal_protocol::{ServiceId, WallTime};
-use shoal_sim::{Options, Sim};
+use shoal_sim::{Options, Sim, Situation};
 
-use crate::holder_of;
+use crate::suite::assert_covered;
 
 mod model_ca;
 
@@ -128,10 +128,10 @@ impl World {
     fn find_holder(&mut self) {
         assert!(
             self.sim
-                .run_until(WAIT, |sim| holder_of(sim, LeaseId::CATALOG).is_some()),
+                .run_until(WAIT, |sim| sim.holder_of(LeaseId::CATALOG).is_some()),
             "nobody took the lease"
         );
-        self.holder = holder_of(&self.sim, LeaseId::CATALOG).expect("just seen");
+        self.holder = self.sim.holder_of(LeaseId::CATALOG).expect("just seen");
         self.machine = Acme::default();
     }
 
@@ -228,6 +228,7 @@ fn holders_that_die_again_and_again_get_one_certificate_for_each_name() {
         let mut world = World::new(seed, "a.test,b.test,c.test");
         world.fatal = (0..20).map(|_| random.random_range(1..200)).collect();
         world.run_for(DAY);
+        assert_covered(world.sim.coverage(), &[Situation::LeaseChangedHolder]);
         assert_eq!(world.ca.certificates.len(), 3, "seed {seed}");
         assert!(
             world

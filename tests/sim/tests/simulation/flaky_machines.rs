@@ -9,9 +9,10 @@ use serde_json::{Value, json};
 use shoal_protocol::lease::LeaseId;
 use shoal_protocol::write::{CredentialsChange, Write};
 use shoal_protocol::{ServiceId, TaskId, TaskState};
-use shoal_sim::{Options, SLOW_IMAGE, Sim};
+use shoal_sim::{Coverage, Options, SLOW_IMAGE, Sim, Situation};
 
-use crate::{holder_of, settle};
+use crate::settle;
+use crate::suite::assert_covered;
 
 const WEB: ServiceId = ServiceId(1);
 
@@ -153,13 +154,13 @@ fn a_node_that_returns_without_its_container_does_not_cancel_the_replacement() {
 fn a_hung_disk_moves_tasks_and_leases_and_blocks_no_update() {
     for seed in 0..3 {
         let mut site = Site::new(seed, 3);
-        let host = holder_of(&site.sim, LeaseId::CATALOG).unwrap();
+        let host = site.sim.holder_of(LeaseId::CATALOG).unwrap();
         let stuck = site.containers(host);
         site.sim.hang_disk(host);
         site.advance(80);
         assert_eq!(site.fewest, 3, "successors come first");
         for lease in LeaseId::all() {
-            assert!(holder_of(&site.sim, lease).is_some_and(|at| at != host));
+            assert!(site.sim.holder_of(lease).is_some_and(|at| at != host));
         }
 
         let before = site.serving();
@@ -226,6 +227,7 @@ fn a_machine_that_shuts_down_hands_its_tasks_over_in_their_update_order() {
 
 #[test]
 fn random_faults_of_one_machine_at_a_time_leave_the_site_serving() {
+    let mut coverage = Coverage::default();
     for seed in 0..6 {
         let mut site = Site::new(seed, 3);
         let mut random = StdRng::seed_from_u64(seed);
@@ -244,5 +246,10 @@ fn random_faults_of_one_machine_at_a_time_leave_the_site_serving() {
 
         site.end_faults_and_settle();
         assert_eq!(site.fewest, 3, "SHOAL_SEED={seed}");
+        coverage.merge(site.sim.coverage());
     }
+    assert_covered(
+        &coverage,
+        &[Situation::NodeDeclaredLost, Situation::TaskReplaced],
+    );
 }

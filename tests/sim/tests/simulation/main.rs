@@ -8,24 +8,22 @@ use shoal_protocol::lease::LeaseId;
 use shoal_protocol::spec::Availability;
 use shoal_protocol::token::Role;
 use shoal_protocol::value::{SlotTask, UpdateState};
-use shoal_protocol::write::{CredentialsChange, Write, WriteError};
+use shoal_protocol::write::{Write, WriteError};
 use shoal_protocol::{NodeId, ServiceId};
-use shoal_sim::storm::{self, Report};
-use shoal_sim::{BROKEN_IMAGE, CRASHING_IMAGE, Counts, JOB_IMAGE, Options, Sim};
-use shoal_sim::{outage, upgrades};
+use shoal_sim::{BROKEN_IMAGE, CRASHING_IMAGE, JOB_IMAGE, Options, Sim};
 
 mod acme;
-mod clocks;
 mod flaky_machines;
 mod managers;
-mod operator;
 mod peers;
+mod planted_bugs;
 mod rebalance;
 mod recovery;
+mod scenarios;
 mod schedules;
 mod standby;
 mod stars;
-mod storms;
+mod suite;
 mod updates;
 mod uplinks;
 mod writes;
@@ -47,24 +45,7 @@ fn service_on(
         "TaskTemplate": {"ContainerSpec": {"Image": "fake"}, "Placement": {"Constraints": constraints}},
         "Mode": {"Replicated": {"Replicas": replicas}},
     });
-    let spec = spec.to_string();
-    let request = sim.request(
-        at,
-        Write::CreateService {
-            id,
-            spec,
-            credentials: None,
-        },
-    );
-    assert!(
-        sim.run_until(Duration::from_secs(20), |sim| sim
-            .response(request)
-            .is_some()),
-        "no answer"
-    );
-    sim.response(request)
-        .expect("just seen")
-        .as_ref()
+    sim.submit(at, shoal_sim::create_from(id, &spec))
         .expect("the service is created");
     id
 }
@@ -75,15 +56,6 @@ fn settle(sim: &mut Sim, wanted: &BTreeMap<ServiceId, u64>) {
     });
     assert!(settled, "{:?}", sim.why_unsettled(wanted));
     assert!(sim.violations().is_empty(), "{:?}", sim.violations());
-}
-
-fn holder_of(sim: &Sim, lease: LeaseId) -> Option<usize> {
-    let now = sim.now().time;
-    (0..sim.len()).find(|&at| {
-        sim.hosts()[at]
-            .control()
-            .is_some_and(|control| control.writable_epoch(lease, now).is_some())
-    })
 }
 
 #[test]
@@ -239,7 +211,9 @@ fn full_disks_remember_that_a_task_was_replaced() {
 fn a_crashed_holder_is_replaced_and_writes_continue() {
     let mut sim = Sim::new(Options::new(3, 5));
     let first = service(&mut sim, 0, 1, 2);
-    let holder = holder_of(&sim, LeaseId::CATALOG).expect("a manager orders writes");
+    let holder = sim
+        .holder_of(LeaseId::CATALOG)
+        .expect("a manager orders writes");
     sim.crash_machine(holder);
     let other = (0..3).find(|at| *at != holder).expect("three managers");
     let second = service(&mut sim, other, 2, 2);
@@ -298,14 +272,10 @@ fn a_paused_holder_changes_nothing_when_it_wakes() {
     let wanted = BTreeMap::from([(web, 2)]);
     settle(&mut sim, &wanted);
     let shard = LeaseId::of_service(web);
-    let holder = holder_of(&sim, shard).expect("a manager schedules");
+    let holder = sim.holder_of(shard).expect("a manager schedules");
     sim.pause(holder);
     sim.run_for(Duration::from_secs(5));
-    assert_ne!(
-        holder_of(&sim, shard),
-        Some(holder),
-        "a lease ends by itself"
-    );
+    assert_ne!(sim.holder_of(shard), Some(holder), "a lease ends by itself");
     sim.resume(holder);
     settle(&mut sim, &wanted);
 }
@@ -324,23 +294,7 @@ fn change(sim: &mut Sim, at: usize, id: ServiceId, how: impl FnOnce(&mut serde_j
         .clone();
     let mut spec: serde_json::Value = serde_json::from_str(&object.spec).expect("it was JSON");
     how(&mut spec);
-    let write = Write::UpdateService {
-        id,
-        version: object.index,
-        spec: spec.to_string(),
-        rollback: false,
-        credentials: CredentialsChange::Keep,
-    };
-    let request = sim.request(at, write);
-    assert!(
-        sim.run_until(Duration::from_secs(20), |sim| sim
-            .response(request)
-            .is_some()),
-        "no answer"
-    );
-    sim.response(request)
-        .expect("just seen")
-        .as_ref()
+    sim.submit(at, shoal_sim::update(id, object.index, &spec))
         .expect("the service is changed");
 }
 
@@ -352,16 +306,19 @@ fn containers_after_a_late_write(seed: u64, faults: Faults) -> usize {
         ..Options::new(seed, 5)
     });
     sim.run_for(Duration::from_secs(120)); // leases move only to nodes that have been stable for a while
-    let registry = holder_of(&sim, LeaseId::CATALOG).expect("a manager orders writes");
+    let registry = sim
+        .holder_of(LeaseId::CATALOG)
+        .expect("a manager orders writes");
     let elsewhere = |id: &u128| {
-        holder_of(&sim, LeaseId::of_service(ServiceId(*id))).is_some_and(|at| at != registry)
+        sim.holder_of(LeaseId::of_service(ServiceId(*id)))
+            .is_some_and(|at| at != registry)
     };
     let id = (1..64).find(elsewhere).expect("leases are spread");
     // The tasks run on workers only, since the holder's own tasks would not have to wait for its messages.
     let web = service_on(&mut sim, registry, id, 2, &["node.role == worker"]);
     settle(&mut sim, &BTreeMap::from([(web, 2)]));
     let shard = LeaseId::of_service(web);
-    let late = holder_of(&sim, shard).expect("a manager schedules");
+    let late = sim.holder_of(shard).expect("a manager schedules");
     let slots = |sim: &Sim, at: usize| {
         sim.hosts()[at]
             .control()
@@ -453,9 +410,12 @@ fn a_task_waits_for_the_record_of_its_service() {
     for seed in 0..5 {
         let mut sim = Sim::new(Options::new(seed, 4));
         sim.run_for(Duration::from_secs(120)); // leases move only to nodes that have been stable for a while
-        let catalog = holder_of(&sim, LeaseId::CATALOG).expect("a manager orders writes");
+        let catalog = sim
+            .holder_of(LeaseId::CATALOG)
+            .expect("a manager orders writes");
         let elsewhere = |id: &u128| {
-            holder_of(&sim, LeaseId::of_service(ServiceId(*id))).is_some_and(|at| at != catalog)
+            sim.holder_of(LeaseId::of_service(ServiceId(*id)))
+                .is_some_and(|at| at != catalog)
         };
         let web = ServiceId((1..64).find(elsewhere).expect("leases are spread"));
         sim.block(catalog, 3);
@@ -550,10 +510,12 @@ fn slow_disks_let_another_manager_take_over() {
         let first = service(&mut sim, 0, 1, 1);
         sim.slow_disks.extend((0..3).map(|at| (at, 2_000)));
         sim.run_for(Duration::from_secs(20));
-        let holder = holder_of(&sim, LeaseId::CATALOG).expect("a manager orders writes");
+        let holder = sim
+            .holder_of(LeaseId::CATALOG)
+            .expect("a manager orders writes");
         sim.crash_machine(holder);
         let other = (0..3).find(|at| *at != holder).expect("three managers");
-        let is_taken = |sim: &Sim| holder_of(sim, LeaseId::CATALOG).is_some();
+        let is_taken = |sim: &Sim| sim.holder_of(LeaseId::CATALOG).is_some();
         assert!(
             sim.run_until(Duration::from_secs(40), is_taken),
             "seed {seed}: nobody takes over"

@@ -1,4 +1,4 @@
-//! Life without a quorum. `scripts/sim --scenario peers` runs [`shoal_sim::peers`] with any seeds and sizes.
+//! Life without a quorum. `scripts/sim --scenario peers` runs the scenario with any seeds and sizes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,46 +10,43 @@ use shoal_protocol::record::SlotName;
 use shoal_protocol::value::{self, ProvisionalTask, ProvisionalTasks};
 use shoal_protocol::write::Write;
 use shoal_protocol::{Key, Level, ServiceId, Stamp, TaskId, TaskState};
-use shoal_sim::{Options, Sim, peers};
+use shoal_sim::{Options, Scenario, Sim};
 
+use crate::suite::{run_all, run_one};
 use crate::{service, settle};
 
 /// Time in which nodes without a quorum have done all that they will do.
 const REACTION: Duration = Duration::from_secs(60);
 
-fn run(seed: u64, nodes: usize) {
-    let violations = peers::run(Options::new(seed, nodes));
-    assert_eq!(
-        violations,
-        [],
-        "scripts/sim {seed} --scenario peers --nodes {nodes} --log info"
+fn run(clusters: &[(u64, usize)]) {
+    run_all(
+        Scenario::Peers,
+        clusters
+            .iter()
+            .map(|&(seed, nodes)| Options::new(seed, nodes)),
     );
 }
 
 #[test]
 fn peers_lose_any_node_as_forecast() {
-    for (seed, nodes) in [(0, 2), (2, 3), (4, 4), (6, 5), (8, 7)] {
-        run(seed, nodes);
-    }
+    run(&[(0, 2), (2, 3), (4, 4), (6, 5), (8, 7)]);
 }
 
 #[test]
 fn one_manager_with_workers_loses_any_node_as_forecast() {
-    for (seed, nodes) in [(1, 2), (3, 3), (5, 5), (7, 6)] {
-        run(seed, nodes);
-    }
+    run(&[(1, 2), (3, 3), (5, 5), (7, 6)]);
 }
 
 #[test]
 #[ignore = "takes minutes"]
 fn forty_peers_lose_any_node_as_forecast() {
-    run(0, 40);
+    run_one(Scenario::Peers, Options::new(0, 40));
 }
 
 #[test]
 #[ignore = "takes minutes"]
 fn forty_nodes_with_one_manager_lose_any_node_as_forecast() {
-    run(1, 40);
+    run_one(Scenario::Peers, Options::new(1, 40));
 }
 
 /// Returns a cluster of five with one manager, and a service with a task on each node.

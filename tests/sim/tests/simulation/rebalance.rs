@@ -11,7 +11,7 @@ use shoal_protocol::value::Rebalance;
 use shoal_protocol::write::Write;
 use shoal_sim::{Options, Sim};
 
-use crate::{holder_of, settle};
+use crate::settle;
 
 const WEB: ServiceId = ServiceId(7);
 
@@ -74,7 +74,7 @@ fn one_task_moves_at_a_time_in_the_update_order_although_the_holder_dies() {
         assert_eq!(status(&sim).moves.len(), 3);
         request(&mut sim);
         assert!(sim.run_until(Duration::from_secs(30), |sim| counts(sim)[1] == 1));
-        sim.crash_machine(holder_of(&sim, LeaseId::CATALOG).unwrap());
+        sim.crash_machine(sim.holder_of(LeaseId::CATALOG).unwrap());
         assert!(sim.run_until(Duration::from_secs(90), |sim| {
             assert!(
                 running.contains(&counts(sim).iter().sum::<usize>()),

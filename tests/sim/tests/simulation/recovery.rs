@@ -11,7 +11,7 @@ use shoal_control::faults::{Fault, Faults};
 use shoal_protocol::token::Role;
 use shoal_protocol::write::{Write, WriteError};
 use shoal_protocol::{Key, ServiceId, TaskId};
-use shoal_sim::{self as sim, Options, Sim};
+use shoal_sim::{self as sim, Options, Sim, Situation};
 
 /// Returns the seeds of a test: `count` of them, five times as many if SHOAL_MORE_SEEDS is set,
 /// or the one in SHOAL_SEED.
@@ -67,6 +67,15 @@ fn warnings(sim: &Sim, at: usize) -> String {
         .control()
         .map(|control| control.warnings().join("\n"))
         .unwrap_or_default()
+}
+
+/// Returns true if a node reports any problem but wrong clocks, which some tests cause on purpose.
+fn has_recovery_problem(sim: &Sim, at: usize) -> bool {
+    let findings = sim.hosts()[at].control().expect("it runs").findings();
+    findings
+        .problems
+        .iter()
+        .any(|problem| problem.key != "clocks")
 }
 
 fn voters(sim: &Sim, at: usize) -> usize {
@@ -176,11 +185,7 @@ fn a_recovered_cluster_keeps_its_tasks_and_takes_in_who_comes_back() {
             "seed {seed}: {}",
             warnings(&sim, 1)
         );
-        assert!(
-            !warnings(&sim, 0).contains("recovered"),
-            "{}",
-            warnings(&sim, 0)
-        );
+        assert!(!has_recovery_problem(&sim, 0), "{}", warnings(&sim, 0));
         submit(&mut sim, 2, create(5, 1)).expect("all is as it was");
     }
 }
@@ -353,7 +358,7 @@ fn a_majority_that_lives_keeps_its_state_and_takes_the_recovered_side_back() {
             "seed {seed}: one cluster again after {:?}",
             sim.now().time.since(healed)
         );
-        assert_eq!(sim.counts.successions, 1);
+        assert_eq!(sim.coverage().count(Situation::StraySuperseded), 1);
         let after = running(&sim);
         let kept = before
             .iter()
@@ -369,7 +374,7 @@ fn a_majority_that_lives_keeps_its_state_and_takes_the_recovered_side_back() {
             "seed {seed}: {told}"
         );
         assert!(
-            (1..3).all(|at| !warnings(&sim, at).contains("recovered")),
+            (1..3).all(|at| !has_recovery_problem(&sim, at)),
             "seed {seed}: {}",
             warnings(&sim, 1)
         );
@@ -436,7 +441,7 @@ fn a_majority_that_comes_back_from_the_dead_follows_the_recovered_manager() {
             &mut sim,
             &BTreeMap::from([(ServiceId(1), 1), (ServiceId(3), 1)]),
         );
-        assert_eq!(sim.counts.successions, 0);
+        assert_eq!(sim.coverage().count(Situation::StraySuperseded), 0);
         assert!(
             warnings(&sim, 1).contains("service s2"),
             "seed {seed}: {}",
@@ -545,7 +550,7 @@ fn no_recovery_takes_a_write_from_a_majority_that_lives() {
             "seed {seed}: {:?}",
             sim.violations()
         );
-        succeeded += sim.counts.successions;
+        succeeded += sim.coverage().count(Situation::StraySuperseded);
     }
     println!("{recovered} managers were recovered, the cluster continued {succeeded} times");
     assert!(seeds(50).count() == 1 || recovered > 15 && succeeded > 15);
@@ -555,6 +560,7 @@ fn no_recovery_takes_a_write_from_a_majority_that_lives() {
 /// the end there is one state. It has all writes that were acknowledged since the last recovery.
 #[test]
 fn recoveries_by_any_node_end_in_one_state() {
+    let mut surviving_writes = 0;
     for seed in 0..60 {
         let mut random = StdRng::seed_from_u64(seed);
         let mut sim = Sim::new(Options::new(seed, 4 + (seed % 4) as usize));
@@ -625,7 +631,9 @@ fn recoveries_by_any_node_end_in_one_state() {
             acknowledged.is_subset(&kept),
             "seed {seed}: {acknowledged:?} of {kept:?}"
         );
+        surviving_writes += acknowledged.len();
     }
+    assert!(surviving_writes > 0, "no recovered cluster took a write");
 }
 
 fn knows(sim: &Sim, at: usize, id: u128) -> bool {

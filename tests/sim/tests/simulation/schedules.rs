@@ -11,8 +11,6 @@ use shoal_protocol::write::{CredentialsChange, Write, WriteError, Written};
 use shoal_protocol::{Level, ServiceId, TaskId, WallTime};
 use shoal_sim::{CRASHING_IMAGE, JOB_IMAGE, Options, Sim};
 
-use crate::holder_of;
-
 const JOB: ServiceId = ServiceId(7);
 const HOUR_NANOS: u64 = 3_600_000_000_000;
 const TEN_YEARS: i64 = 87_648;
@@ -151,7 +149,7 @@ fn each_time_starts_one_run_whenever_the_holder_dies() {
                 next.since(trial.sim.now().wall)
                     .saturating_sub(Duration::from_millis(50)),
             );
-            let holder = holder_of(&trial.sim, LeaseId::CATALOG).unwrap();
+            let holder = trial.sim.holder_of(LeaseId::CATALOG).unwrap();
             if round % 2 == 0 {
                 trial
                     .sim
@@ -211,7 +209,7 @@ fn one_wrong_clock_changes_nothing_and_without_a_majority_nothing_starts() {
     for hours in [TEN_YEARS, -TEN_YEARS] {
         let mut trial = Trial::new(2);
         trial.advance(10);
-        let holder = holder_of(&trial.sim, LeaseId::CATALOG).unwrap();
+        let holder = trial.sim.holder_of(LeaseId::CATALOG).unwrap();
         trial.sim.set_time_of_day(holder, hours);
         trial.deploy(&job(JOB_IMAGE, "* * * * *")).unwrap();
         trial.advance(35);

@@ -14,7 +14,9 @@ use shoal_protocol::volume::{VolumeCheck, VolumeRecord};
 use shoal_protocol::write::Write;
 use shoal_protocol::{Level, ServiceId};
 use shoal_sim::volumes::Volume;
-use shoal_sim::{Options, Sim};
+use shoal_sim::{Coverage, Options, Sim, Situation};
+
+use crate::suite::{assert_covered, replayed_seed};
 
 mod failover;
 
@@ -194,16 +196,13 @@ impl Run {
 
 #[test]
 fn promotions_and_returns_leave_no_task_on_an_older_generation_and_remove_no_volume() {
-    let one = std::env::var("SHOAL_SEED")
-        .ok()
-        .and_then(|seed| seed.parse::<u64>().ok());
     let count = if std::env::var_os("SHOAL_MORE_SEEDS").is_some() {
         200
     } else {
         8
     };
-    let mut promotions = 0;
-    for seed in one.map_or(0..count, |seed| seed..seed + 1) {
+    let mut coverage = Coverage::default();
+    for seed in replayed_seed().map_or(0..count, |seed| seed..seed + 1) {
         let mut random = StdRng::seed_from_u64(seed);
         let mut run = Run::new(
             seed,
@@ -242,10 +241,12 @@ fn promotions_and_returns_leave_no_task_on_an_older_generation_and_remove_no_vol
         }
         run.sim.end_faults();
         run.settle();
-        promotions += run.record().0.identity.generation / 2;
+        coverage.merge(run.sim.coverage());
     }
-    println!("{promotions} promotions");
-    assert!(promotions > 0);
+    assert_covered(
+        &coverage,
+        &[Situation::CopyPromoted, Situation::VolumeSetAside],
+    );
 }
 
 #[test]

@@ -1,8 +1,10 @@
 //! Clusters that are too large for a mesh.
 
 use shoal_control::view::Health;
+use shoal_sim::{Scenario, upgrades};
 
 use super::*;
+use crate::suite::run_all;
 
 fn health(sim: &Sim, at: usize, of: usize) -> Health {
     sim.hosts()[at]
@@ -45,14 +47,10 @@ fn a_worker_knows_all_nodes_with_nine_links() {
 
 #[test]
 fn a_tenth_of_the_nodes_lose_power_and_no_other_one_is_called_dead() {
-    for (seed, nodes) in [(1, 40), (2, 100)] {
-        let violations = outage::run(Options::new(seed, nodes));
-        assert_eq!(
-            violations,
-            [],
-            "replay: scripts/sim {seed} --scenario outage --nodes {nodes}"
-        );
-    }
+    run_all(
+        Scenario::Outage,
+        [Options::new(1, 40), Options::new(2, 100)],
+    );
 }
 
 #[test]
@@ -69,7 +67,7 @@ fn workers_follow_another_manager_when_theirs_is_cut_off() {
 fn a_new_holder_sends_no_slot_again() {
     let (mut sim, wanted) = busy(Options::new(4, 40));
     let web = *wanted.keys().next().unwrap();
-    let holder = holder_of(&sim, LeaseId::of_service(web)).unwrap();
+    let holder = sim.holder_of(LeaseId::of_service(web)).unwrap();
     let epochs = |sim: &Sim| -> BTreeSet<(u64, u64)> {
         let store = sim.hosts()[39].control().unwrap().store();
         let stamps = store
@@ -91,24 +89,16 @@ fn a_new_holder_sends_no_slot_again() {
 
 #[test]
 fn a_cluster_becomes_a_star_while_it_is_upgraded() {
-    let outcome = upgrades::run_with(Options::new(5, 34));
-    assert_eq!(outcome.violations, []);
-    assert_eq!(outcome.links_of_last, 9);
+    let sim = upgrades::run(Options::new(5, 34));
+    assert_eq!(sim.violations(), []);
+    assert_eq!(links(&sim, 33), 9);
 }
 
 #[test]
 fn stars_hold_in_storms() {
-    for (seed, nodes, mesh_limit) in (0..12)
-        .map(|seed| (seed, 6 + seed as usize, 3))
-        .chain([(12, 40, 32)])
-    {
-        let Report { violations, .. } = storm::run(Options {
-            mesh_limit,
-            ..Options::new(seed, nodes)
-        });
-        assert!(
-            violations.is_empty(),
-            "--nodes {nodes} --mesh-limit {mesh_limit}: {violations:#?}"
-        );
-    }
+    let small = (0..12).map(|seed| Options {
+        mesh_limit: 3,
+        ..Options::new(seed, 6 + seed as usize)
+    });
+    run_all(Scenario::Storm, small.chain([Options::new(12, 40)]));
 }

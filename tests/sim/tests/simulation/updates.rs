@@ -18,7 +18,7 @@ fn update_without_its_holder(
         spec["RollbackConfig"] = serde_json::json!({"Parallelism": 1, "Monitor": 500_000_000});
     });
     sim.run_for(until_crash);
-    let holder = holder_of(&sim, LeaseId::of_service(web));
+    let holder = sim.holder_of(LeaseId::of_service(web));
     if let Some(holder) = holder {
         sim.crash_daemon(holder);
         sim.run_for(Duration::from_secs(3));
@@ -128,7 +128,7 @@ fn nothing_that_runs_is_stopped_for_what_cannot_be_prepared() {
             sim.missing_images = BTreeSet::from(["fake", "typo"]);
             change(&mut sim, web);
             sim.run_for(Duration::from_millis(seed * 300));
-            if let Some(holder) = holder_of(&sim, LeaseId::of_service(web)) {
+            if let Some(holder) = sim.holder_of(LeaseId::of_service(web)) {
                 sim.crash_daemon(holder);
                 sim.run_for(Duration::from_millis(500));
                 sim.start(holder);
@@ -171,7 +171,7 @@ fn job_without_its_holder(seed: u64, machine: bool) -> usize {
         }
     };
     go_on(&mut sim, 100 + seed * 100);
-    if let Some(holder) = holder_of(&sim, LeaseId::of_service(job)) {
+    if let Some(holder) = sim.holder_of(LeaseId::of_service(job)) {
         sim.crash(holder, machine);
         go_on(&mut sim, if machine { 4_000 } else { 300 });
         sim.start(holder);

@@ -7,16 +7,9 @@ use shoal_protocol::ServiceId;
 use shoal_protocol::lease::LeaseId;
 use shoal_protocol::token::Role;
 use shoal_protocol::write::{CredentialsChange, Write, WriteError};
-use shoal_sim::{self as sim, Options, Sim, rivals};
+use shoal_sim::{self as sim, Options, Scenario, Sim};
 
-fn holder_of(sim: &Sim, lease: LeaseId) -> Option<usize> {
-    let now = sim.now().time;
-    (0..sim.len()).find(|&at| {
-        sim.hosts()[at]
-            .control()
-            .is_some_and(|control| control.writable_epoch(lease, now).is_some())
-    })
-}
+use crate::suite::run_one;
 
 fn spec(name: &str, replicas: u64, port: u16) -> String {
     sim::spec(name, replicas, port).to_string()
@@ -27,18 +20,7 @@ fn create(id: u128, name: &str, port: u16) -> Write {
 }
 
 fn submit(sim: &mut Sim, at: usize, write: Write) -> Result<u64, WriteError> {
-    let request = sim.request(at, write);
-    assert!(
-        sim.run_until(Duration::from_secs(30), |sim| sim
-            .response(request)
-            .is_some()),
-        "no answer"
-    );
-    sim.response(request)
-        .expect("just seen")
-        .as_ref()
-        .map(|written| written.index)
-        .map_err(Clone::clone)
+    sim.submit(at, write).map(|written| written.index)
 }
 
 fn settle(sim: &mut Sim, wanted: &BTreeMap<ServiceId, u64>) {
@@ -60,7 +42,9 @@ fn a_removal_that_was_given_up_stays_undone() {
         submit(&mut sim, 0, create(7, "web", 0)).expect("created");
         let wanted = BTreeMap::from([(web, 1)]);
         settle(&mut sim, &wanted);
-        let holder = holder_of(&sim, LeaseId::CATALOG).expect("a manager orders writes");
+        let holder = sim
+            .holder_of(LeaseId::CATALOG)
+            .expect("a manager orders writes");
         sim.cut(holder);
         let refusal = submit(&mut sim, holder, Write::RemoveService { id: web })
             .expect_err("there is no quorum");
@@ -92,7 +76,9 @@ fn a_removal_that_was_given_up_stays_undone() {
 fn a_removal_of_a_node_that_was_given_up_stays_undone() {
     let mut sim = Sim::new(Options::new(1, 4));
     let worker = sim.hosts()[3].id;
-    let holder = holder_of(&sim, LeaseId::CATALOG).expect("a manager orders writes");
+    let holder = sim
+        .holder_of(LeaseId::CATALOG)
+        .expect("a manager orders writes");
     sim.cut(holder);
     let refusal = submit(
         &mut sim,
@@ -123,7 +109,9 @@ fn a_name_and_a_port_belong_to_one_service_after_a_power_loss() {
     for seed in 0..20 {
         let mut sim = Sim::new(Options::new(seed, 3));
         sim.run_for(Duration::from_secs(120)); // enough time for the leases to return to their usual holders
-        let holder = holder_of(&sim, LeaseId::CATALOG).expect("a manager orders writes");
+        let holder = sim
+            .holder_of(LeaseId::CATALOG)
+            .expect("a manager orders writes");
         sim.cut(holder);
         submit(&mut sim, holder, create(7, "web", 8080)).expect_err("there is no quorum");
         let other = (0..3).find(|at| *at != holder).expect("three");
@@ -261,7 +249,9 @@ fn tasks_on_the_side_of_the_quorum_are_not_restarted() {
         submit(&mut sim, 0, write).expect("created");
         let wanted = BTreeMap::from([(web, 8)]);
         settle(&mut sim, &wanted);
-        let away = holder_of(&sim, LeaseId::of_service(web)).expect("a manager schedules");
+        let away = sim
+            .holder_of(LeaseId::of_service(web))
+            .expect("a manager schedules");
         let here: Vec<usize> = (0..3).filter(|at| *at != away).collect();
         for &at in &here {
             for other in [away, 3] {
@@ -337,7 +327,9 @@ fn an_index_means_one_content() {
             rollback: false,
             credentials: CredentialsChange::Keep,
         };
-        let holder = holder_of(&sim, LeaseId::CATALOG).expect("a manager orders writes");
+        let holder = sim
+            .holder_of(LeaseId::CATALOG)
+            .expect("a manager orders writes");
         let with = (holder + 1) % 5;
         let others: Vec<usize> = (0..5).filter(|at| ![holder, with].contains(at)).collect();
         for &at in &others {
@@ -375,7 +367,9 @@ fn an_index_means_one_content() {
 fn one_dead_link_stops_no_writes() {
     for seed in 0..10 {
         let mut sim = Sim::new(Options::new(seed, 3));
-        let holder = holder_of(&sim, LeaseId::CATALOG).expect("a manager orders writes");
+        let holder = sim
+            .holder_of(LeaseId::CATALOG)
+            .expect("a manager orders writes");
         let other = (holder + 1) % 3;
         sim.block(holder, other);
         sim.block(other, holder);
@@ -412,7 +406,9 @@ fn full_disks_take_what_frees_room_and_nothing_else() {
         let mut sim = Sim::new(Options::new(seed, 3));
         submit(&mut sim, 0, create(1, "filler", 0)).expect("created");
         settle(&mut sim, &BTreeMap::from([(ServiceId(1), 1)]));
-        let holder = holder_of(&sim, LeaseId::CATALOG).expect("a manager orders writes");
+        let holder = sim
+            .holder_of(LeaseId::CATALOG)
+            .expect("a manager orders writes");
         sim.full_disks.extend((0..3).filter(|at| *at != holder));
         let refused = submit(&mut sim, holder, create(2, "new", 0));
         assert!(
@@ -468,7 +464,6 @@ fn clocks_that_jump_by_hours_change_nothing() {
     assert_eq!(running(&sim).len(), before.len());
 }
 
-/// Seeds of the rival clients, with all faults, that once broke a guarantee or never ended.
 /// The first daemon had a write in its memory alone. If the second one got the answer that nothing is lacking, it would
 /// take the service for one that was removed long ago, and so would everybody who believes it.
 #[test]
@@ -496,6 +491,7 @@ fn a_restarted_node_gets_no_answer_that_was_meant_for_its_predecessor() {
     }
 }
 
+/// Seeds of the rival clients, with all faults, that once broke a guarantee or never ended.
 #[test]
 fn seeds_that_were_broken_hold() {
     for (seed, what) in [
@@ -540,14 +536,7 @@ fn seeds_that_were_broken_hold() {
             "the late refusal of a holder was taken for the answer to a write that was sent again and done",
         ),
     ] {
-        let outcome = rivals::run(
-            Options::new(seed, 3 + (seed % 5) as usize),
-            rivals::Mix::all(),
-        );
-        assert!(
-            outcome.violations.is_empty(),
-            "{what}: {:?}",
-            outcome.violations
-        );
+        println!("seed {seed}: {what}");
+        run_one(Scenario::Rivals, Scenario::Rivals.options(seed));
     }
 }

@@ -1,0 +1,85 @@
+//! Turns a safety rule off, and expects a scenario to notice. A lower cluster level lacks the rules of later releases.
+
+use shoal_control::faults::{Fault, Faults};
+use shoal_protocol::Level;
+use shoal_sim::{Invariant, Options, Scenario};
+
+use crate::suite::replayed_seed;
+
+/// Number of seeds within which a missing rule has to show.
+const SEEDS: u64 = 260;
+
+/// Fails unless some seed violates the invariant. Other violations are ignored, as a missing rule can do harm in several
+/// ways.
+fn assert_detected(scenario: Scenario, invariant: Invariant, plant: impl Fn(&mut Options)) {
+    for seed in replayed_seed().into_iter().chain(0..SEEDS) {
+        let mut options = scenario.options(seed);
+        plant(&mut options);
+        if scenario.run(options).violates(invariant) {
+            println!("seed {seed} violates {invariant:?}");
+            return;
+        }
+    }
+    panic!("no seed of {scenario} violates {invariant:?}");
+}
+
+#[test]
+fn a_refused_write_that_takes_effect_is_detected() {
+    assert_detected(
+        Scenario::Rivals,
+        Invariant::RefusedWriteNeverHappens,
+        |options| {
+            options.faults = Faults::new(&[Fault::RefuseStartedWrites]);
+        },
+    );
+}
+
+#[test]
+fn states_that_diverge_without_anti_entropy_are_detected() {
+    assert_detected(Scenario::Storm, Invariant::Converges, |options| {
+        options.faults = Faults::new(&[Fault::NoRepair]);
+    });
+}
+
+#[test]
+fn a_database_that_starts_empty_is_detected() {
+    assert_detected(
+        Scenario::Operator,
+        Invariant::NoStartOnEmptyVolume,
+        |options| {
+            options.level = Level::STANDBY;
+        },
+    );
+}
+
+#[test]
+fn pruned_data_is_detected() {
+    assert_detected(Scenario::Operator, Invariant::PruneKeepsData, |options| {
+        options.level = Level::STANDBY;
+    });
+}
+
+#[test]
+fn a_failover_without_fencing_is_detected() {
+    assert_detected(
+        Scenario::Failovers,
+        Invariant::FormerPrimaryIsFenced,
+        |options| {
+            options.level = Level::STANDBY;
+        },
+    );
+}
+
+#[test]
+#[ignore = "searches for minutes"]
+fn a_lease_that_a_restarted_voter_grants_twice_is_detected() {
+    // A voter that doubts its disk waits for others, which hides the fault in most runs.
+    let faults = Faults::new(&[
+        Fault::ForgetGrantsOnRestart,
+        Fault::NoRestartWait,
+        Fault::NoRollbackDetection,
+    ]);
+    assert_detected(Scenario::Storm, Invariant::OneLeaseHolder, |options| {
+        options.faults = faults
+    });
+}

@@ -14,7 +14,9 @@ use shoal_protocol::{NodeId, TaskId, TaskState, Time};
 
 use super::slot::{KeepUntil, head, is_held_back, should_run, shut_down};
 use super::usage::resources_of;
-use super::{Desired, Input, Observations, Plan, report_of, reported_state, slot, template_of};
+use super::{
+    Desired, Input, Observations, Plan, is_lost, report_of, reported_state, slot, template_of,
+};
 use crate::scheduler::{Cluster, Node, Placer, Refusals, Request};
 
 mod colocation;
@@ -291,6 +293,12 @@ impl<'a, 'w> Reconciler<'a, 'w> {
         let (Some(node), Some(state)) = (task.node, self.state(task)) else {
             return;
         };
+
+        // The last report of a lost node does not show that the task keeps running, so its monitor period starts again.
+        if is_lost(task, self.cluster) && !state.is_terminal() {
+            self.observations.running.remove(&task.id);
+            return;
+        }
 
         if state == TaskState::Running {
             self.observations.running.entry(task.id).or_insert(now);

@@ -143,3 +143,21 @@ fn a_task_restarts_on_the_node_with_its_data() {
     world.settle_and_wait(3);
     assert_eq!(world.nodes_used(), [there]);
 }
+
+#[test]
+fn the_time_without_its_node_does_not_count_towards_the_monitor_period_of_a_task() {
+    let (mut world, here, _) = with_data(&spec(1, "a", ""));
+    world.set(&spec(1, "b", ""));
+    world.settle();
+    world.set_failed(here, true);
+    world.settle();
+
+    world.pass(Duration::from_secs(20));
+    world.set_failed(here, false);
+    world.settle();
+    assert_eq!(world.update_state(), Some(UpdateState::Updating));
+
+    world.end(1, TaskState::Failed, "exit 1");
+    world.settle();
+    assert_eq!(world.update_state(), Some(UpdateState::Paused));
+}

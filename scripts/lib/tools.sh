@@ -90,8 +90,8 @@ part seeds 'tool: simulated clusters with new seeds'
 run_seeds() {
   local simulator
   simulator=$(build_simulator)
-  for scenario in rivals storm cuts upgrades clocks operator; do
-    stage "$scenario" "$simulator" "$(new_seed)" --scenario "$scenario" --seconds "$(share 6)"
+  for scenario in combined rivals storm cuts upgrades clocks operator; do
+    stage "$scenario" "$simulator" "$(new_seed)" --scenario "$scenario" --seconds "$(share 7)"
   done
 }
 

@@ -10,7 +10,10 @@ pub enum Situation {
     // Faults.
     DaemonCrashed,
     MachineCrashed,
+    MachineShutDown,
     DaemonPaused,
+    NodeUnfit,
+    NodeDrained,
     LinkCut,
     MessageLost,
     MessageDelayed,
@@ -46,7 +49,21 @@ pub enum Situation {
     LossWithQuorumForecast,
     LossOfQuorumForecast,
 
+    // Releases.
+    CanaryPassed,
+    CanaryHeldBack,
+    CanaryFailed,
+    ReleaseCompleted,
+    SlowReleaseCompleted,
+    ReleaseRolledBack,
+    ReleasePaused,
+    ReleaseWithFault,
+    ReleaseWithoutFault,
+
     // Volumes.
+    StartedOnOtherData,
+    VolumeRestored,
+    PromotionRequested,
     CopyPromoted,
     /// A copy was promoted without an operator.
     FailedOver,

@@ -249,9 +249,6 @@ impl Sim {
             Action::Driver { task, call } => self.drive(index, task, call),
             Action::Send { .. }
             | Action::Adopt { .. }
-            | Action::Routes { .. }
-            | Action::HttpRoutes(_)
-            | Action::Overlay(_)
             | Action::OpenNetworks(_)
             | Action::Reseal { .. }
             | Action::ResealCredentials { .. } => {}
@@ -266,6 +263,9 @@ impl Sim {
                 ..
             } => self.probe(index, node, request, timeout),
             Action::MeasurePath { node, .. } => self.measure_path(index, node),
+            Action::HttpRoutes(table) => self.hosts[index].http_table = table,
+            Action::Routes { ingress, .. } => self.hosts[index].ports = ingress,
+            Action::Overlay(plan) => self.hosts[index].overlay = *plan,
             Action::Volumes(plan) => self.hosts[index].storage.plan = Some((life, plan)),
             Action::VolumeLeases(leases) => self.set_volume_leases(index, leases),
             Action::RotateKeys => self.rotate(index),

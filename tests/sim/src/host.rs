@@ -1,71 +1,32 @@
 //! One simulated machine: a disk, containers, and a daemon that is up, paused or dead.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::Ipv4Addr;
+use std::sync::Arc;
 use std::time::Duration;
 
-use rand::RngExt;
-use rand::rngs::StdRng;
 use shoal_control::core::recovery::Recovered;
 use shoal_control::core::{Action, Boot, Control, Event, LostChanges, Notice, PersistBatch};
-use shoal_control::lease;
+use shoal_control::http::table::HttpTable;
+use shoal_control::routes::RouteTable;
 use shoal_control::store::Store;
-use shoal_control::task::health::HealthStatus;
-use shoal_control::task::readiness::PortState;
-use shoal_control::task::{
-    ContainerPlan, DriverCall, DriverReport, FoundContainer, FoundState, Running,
-};
+use shoal_control::task::{ContainerPlan, FoundContainer};
+use shoal_control::{lease, overlay};
 use shoal_protocol::catalog::{HistoryReport, Proposal};
 use shoal_protocol::lease::LeaseId;
 use shoal_protocol::record::{Record, SlotName};
 use shoal_protocol::token::{Role, RoleGrant};
-use shoal_protocol::value::NodeStatus;
+use shoal_protocol::value::{NodeStatus, Verdict};
 use shoal_protocol::{
     ClusterId, Key, Level, NodeId, Now, ObjectId, ServiceId, TaskId, Time, WallTime,
 };
 
 use super::certificates::Credentials;
+use super::containers::{Container, State};
 use super::{HostEvent, Options};
-
-/// An image whose containers can be created but not started.
-pub const BROKEN_IMAGE: &str = "broken";
-
-/// An image whose containers end by themselves with exit code 0.
-pub const JOB_IMAGE: &str = "job";
-
-/// An image whose containers run for two seconds and then end with exit code 1.
-pub const CRASHING_IMAGE: &str = "crashing";
-
-/// An image whose containers pass their health check only after [`SLOW_START`].
-pub const SLOW_IMAGE: &str = "slow";
-
-const SLOW_START: Duration = Duration::from_secs(40);
 
 /// Time after which a voter that is down loses its vote.
 const VOTER_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// A container on a simulated machine. It survives a crash of the daemon.
-#[derive(Debug, Clone)]
-pub struct Container {
-    plan: Box<ContainerPlan>,
-    running: Option<Running>,
-    exited: Option<i32>,
-    /// The container's address in each of the cluster's networks.
-    networks: BTreeMap<ObjectId, Ipv4Addr>,
-    /// Number of the container on this machine. After a power failure a task gets a new container, with a new number.
-    number: usize,
-}
-
-impl Container {
-    fn is_checked(&self) -> bool {
-        self.plan.spec.healthcheck.is_some()
-    }
-
-    fn keeps_data(&self) -> bool {
-        let mut mounts = self.plan.spec.mounts.iter();
-        mounts.any(|mount| mount.is_local_volume() && !mount.read_only)
-    }
-}
 
 /// A copy of a machine's disk.
 #[derive(Debug, Clone)]
@@ -102,7 +63,13 @@ pub struct Host {
     catalog: Option<HistoryReport>,
     left_behind: Option<LostChanges>,
     incarnation: u64,
-    containers: BTreeMap<TaskId, Container>,
+    pub(super) containers: BTreeMap<TaskId, Container>,
+    /// The tables that the daemon has last given to its proxy, its ingress and its overlay networks.
+    pub http_table: Arc<HttpTable>,
+    pub ports: RouteTable,
+    pub overlay: overlay::Plan,
+    /// The proxy's verdicts on new tasks.
+    pub(super) verdicts: BTreeMap<TaskId, Verdict>,
     /// The named volumes and standby copies on the disk.
     pub storage: super::volumes::Storage,
     /// Number of containers that were ever created here.
@@ -147,6 +114,10 @@ impl Host {
             left_behind: None,
             incarnation: 0,
             containers: BTreeMap::new(),
+            http_table: Arc::default(),
+            ports: RouteTable::new(),
+            overlay: overlay::Plan::default(),
+            verdicts: BTreeMap::new(),
             storage: Default::default(),
             containers_created: 0,
             containers_completed: 0,
@@ -272,6 +243,8 @@ impl Host {
         self.life += 1;
         self.paused = false;
         self.held_back.clear();
+        self.http_table = Arc::default();
+        self.verdicts.clear();
         self.storage.watchdog.crash(all);
         if all {
             self.containers.clear();
@@ -302,34 +275,19 @@ impl Host {
     }
 
     /// Returns the tasks whose containers run here, whether the daemon is up or not.
-    pub fn running(&self) -> impl Iterator<Item = TaskId> + '_ {
-        self.containers
-            .iter()
-            .filter(|(_, container)| container.running.is_some())
-            .map(|(&task, _)| task)
+    pub fn running(&self) -> impl Iterator<Item = TaskId> {
+        self.running_containers()
+            .map(|container| container.plan.task)
     }
 
-    pub(super) fn containers(&self) -> Vec<FoundContainer> {
-        let found = self.containers.iter().map(|(&task, container)| {
-            let state = match (&container.running, container.exited) {
-                // Health checks continued while the daemon was down.
-                (Some(running), _) => FoundState::Running(Running {
-                    health: container.is_checked().then_some(HealthStatus::Healthy),
-                    ..running.clone()
-                }),
-                (None, Some(code)) => FoundState::exited(code),
-                (None, None) => FoundState::Created,
-            };
-            let networks = container.networks.clone();
-            FoundContainer {
-                task,
-                service: container.plan.service,
-                slot: container.plan.slot,
-                state,
-                networks,
-            }
-        });
-        found.collect()
+    pub(super) fn running_containers(&self) -> impl Iterator<Item = &Container> {
+        self.containers
+            .values()
+            .filter(|container| container.is_running())
+    }
+
+    pub(super) fn found_containers(&self) -> Vec<FoundContainer> {
+        self.containers.values().map(Container::as_found).collect()
     }
 
     /// Makes the clock run faster by `parts` per million from now on. A negative value makes it slower, but it never
@@ -453,7 +411,7 @@ impl Host {
         let live = self
             .containers
             .values()
-            .filter(|container| container.exited.is_none());
+            .filter(|container| !matches!(container.state, State::Exited { .. }));
         let mut mounts = live.flat_map(|container| &container.plan.spec.mounts);
         mounts.any(|mount| mount.source == name)
     }
@@ -463,43 +421,18 @@ impl Host {
         self.containers.values().map(|container| &*container.plan)
     }
 
-    /// Returns the time after which a started container ends by itself, and its exit code; `None` if it does not.
-    pub(super) fn planned_exit(
-        &self,
-        task: TaskId,
-        random: &mut StdRng,
-    ) -> Option<(Duration, i32)> {
-        let container = self
-            .containers
-            .get(&task)
-            .filter(|container| container.running.is_some())?;
-        match container.plan.spec.image.as_str() {
-            JOB_IMAGE => Some((Duration::from_millis(random.random_range(100..3_000)), 0)),
-            CRASHING_IMAGE => Some((Duration::from_secs(2), 1)),
-            _ => None,
-        }
-    }
-
     /// Returns the running tasks with their slots.
-    pub fn running_slots(&self) -> impl Iterator<Item = (TaskId, (ServiceId, SlotName))> + '_ {
-        let running = self
-            .containers
-            .iter()
-            .filter(|(_, container)| container.running.is_some());
-        running.map(|(&task, container)| (task, (container.plan.service, container.plan.slot)))
+    pub fn running_slots(&self) -> impl Iterator<Item = (TaskId, (ServiceId, SlotName))> {
+        let plans = self.running_containers().map(|container| &container.plan);
+        plans.map(|plan| (plan.task, (plan.service, plan.slot)))
     }
 
     /// Returns the running tasks with each network and the address that they have in it.
-    pub(super) fn addresses(&self) -> impl Iterator<Item = (TaskId, (ObjectId, Ipv4Addr))> + '_ {
-        let running = self
-            .containers
-            .iter()
-            .filter(|(_, container)| container.running.is_some());
-        running.flat_map(|(&task, container)| {
+    pub(super) fn addresses(&self) -> impl Iterator<Item = (TaskId, (ObjectId, Ipv4Addr))> {
+        self.running_containers().flat_map(|container| {
             container
-                .networks
-                .iter()
-                .map(move |(id, address)| (task, (*id, *address)))
+                .addresses()
+                .map(|address| (container.plan.task, address))
         })
     }
 
@@ -508,130 +441,5 @@ impl Host {
         self.containers
             .get(&task)
             .map_or(0, |container| container.number)
-    }
-
-    /// Ends a container, also while the daemon is down. Returns false if it did not run.
-    pub(super) fn end(&mut self, task: TaskId, number: usize, code: i32) -> bool {
-        let Some(container) = self
-            .containers
-            .get_mut(&task)
-            .filter(|container| container.number == number)
-        else {
-            return false;
-        };
-        let ran = container.running.take().is_some();
-        if ran {
-            container.exited = Some(code);
-            self.containers_completed += usize::from(code == 0);
-        }
-        ran
-    }
-
-    /// Performs a driver call at once. Returns its reports, each with the delay after which it arrives.
-    pub(super) fn drive(
-        &mut self,
-        task: TaskId,
-        call: DriverCall,
-        random: &mut StdRng,
-    ) -> Vec<(Duration, DriverReport)> {
-        let after = Duration::from_millis(random.random_range(1..50));
-        let report = match call {
-            DriverCall::Check { .. } => DriverReport::Checked,
-            DriverCall::Prepare(plan) => {
-                self.containers_created += usize::from(!self.containers.contains_key(&task));
-                let number = self.containers_created;
-                self.containers.entry(task).or_insert(Container {
-                    running: None,
-                    exited: None,
-                    networks: plan
-                        .attachments
-                        .iter()
-                        .map(|place| (place.network, place.address))
-                        .collect(),
-                    number,
-                    plan,
-                });
-                DriverReport::Prepared {
-                    container_id: task.to_string(),
-                }
-            }
-            DriverCall::Start(_) => {
-                let running = Running {
-                    container_id: task.to_string(),
-                    pid: 1,
-                    address: Some(IpAddr::V4(Ipv4Addr::LOCALHOST)),
-                    started: WallTime(1),
-                    health: None,
-                    keeps_data: self
-                        .containers
-                        .get(&task)
-                        .is_some_and(Container::keeps_data),
-                    unnamed_volumes: None,
-                };
-                match self.containers.get_mut(&task) {
-                    Some(container) if container.plan.spec.image == BROKEN_IMAGE => {
-                        DriverReport::Failed {
-                            error: "no such program".to_owned(),
-                        }
-                    }
-                    Some(container) if container.is_checked() => {
-                        let running = Running {
-                            health: Some(HealthStatus::Starting),
-                            ..running
-                        };
-                        container.running = Some(running.clone());
-                        return [(after, DriverReport::Started(running))]
-                            .into_iter()
-                            .chain(checks(&container.plan.spec.image, after, random))
-                            .collect();
-                    }
-                    Some(container) => {
-                        container.running = Some(running.clone());
-                        DriverReport::Started(running)
-                    }
-                    None => DriverReport::Failed {
-                        error: "no such container".to_owned(),
-                    },
-                }
-            }
-            // The container itself ends slightly earlier.
-            DriverCall::Stop { .. } => DriverReport::Stopped,
-            DriverCall::Remove(_) => {
-                self.containers.remove(&task);
-                DriverReport::Removed
-            }
-            DriverCall::ProbePort { .. } => DriverReport::PortProbed(PortState::Open),
-            // No pull takes long here.
-            DriverCall::CancelPull(_) => return Vec::new(),
-        };
-        vec![(after, report)]
-    }
-}
-
-/// Returns the health reports of a container after its start. Most containers become healthy and stay so, some never
-/// do, and some become unhealthy again.
-fn checks(image: &str, started: Duration, random: &mut StdRng) -> Vec<(Duration, DriverReport)> {
-    let report = |after, status| {
-        (
-            after,
-            DriverReport::Health {
-                status,
-                output: String::new(),
-            },
-        )
-    };
-    if image == SLOW_IMAGE {
-        return vec![report(SLOW_START, HealthStatus::Healthy)];
-    }
-
-    let first = started + Duration::from_millis(random.random_range(50..3_000));
-    let second = first + Duration::from_millis(random.random_range(50..5_000));
-    match random.random_range(0..10) {
-        0 => vec![report(first, HealthStatus::Unhealthy)],
-        1 => vec![
-            report(first, HealthStatus::Healthy),
-            report(second, HealthStatus::Unhealthy),
-        ],
-        _ => vec![report(first, HealthStatus::Healthy)],
     }
 }

@@ -30,6 +30,7 @@ mod events;
 mod faults;
 pub mod host;
 mod links;
+mod program;
 mod report;
 mod roles;
 mod safety;
@@ -42,6 +43,7 @@ mod watchdog;
 
 // The scenarios.
 mod clocks;
+mod combined;
 mod cuts;
 mod operator;
 mod outage;
@@ -53,10 +55,10 @@ pub mod upgrades;
 pub use bottleneck::Bottleneck;
 pub use convergence::Wanted;
 pub use coverage::{Coverage, Situation};
-pub use host::{BROKEN_IMAGE, CRASHING_IMAGE, JOB_IMAGE, SLOW_IMAGE};
+pub use program::Program;
 pub use report::{Invariant, Report, Violation};
 pub use scenario::Scenario;
-pub use specs::{create, create_from, spec, update};
+pub use specs::{create, create_from, create_network, spec, update};
 pub use uplinks::Uplink;
 
 use events::{HostEvent, Queued};
@@ -334,7 +336,7 @@ impl Sim {
             self.cover(Situation::StartedWithWrongClock);
         }
 
-        let found = self.hosts[index].containers();
+        let found = self.hosts[index].found_containers();
         self.send_event(index, Event::ContainersFound(found));
         self.wake_now(index);
         self.perform_actions(index);

@@ -42,7 +42,19 @@ pub enum Invariant {
     WritesAreLinearizable,
     NamesAreUnique,
 
+    // Releases.
+    /// Without a fault, a working version is neither rolled back nor paused.
+    GoodReleaseSucceeds,
+    BadReleaseFails,
+    /// A version that fails all requests is rejected even if the database is down, so that the old one fails too.
+    BadReleaseFailsDuringOutage,
+    ReportedVersionRuns,
+
     // Data.
+    FailoverIsReported,
+    AbandonedImageVolumeIsReported,
+    /// After a successful restore, no process starts on the data that it has replaced.
+    RestoreIsKept,
     NoStartOnEmptyVolume,
     NoStartOnOlderData,
     OneWriterPerVolume,

@@ -5,7 +5,8 @@ use std::fmt;
 use clap::ValueEnum;
 
 use crate::{
-    Options, Report, Situation, clocks, cuts, operator, outage, peers, rivals, storm, upgrades,
+    Options, Report, Situation, clocks, combined, cuts, operator, outage, peers, rivals, storm,
+    upgrades,
 };
 
 /// A workload with its faults and its checks.
@@ -13,6 +14,8 @@ use crate::{
 pub enum Scenario {
     /// Clocks are wrong by up to 30 years while nodes restart and keys are replaced
     Clocks,
+    /// Releases, restores and promotions on three peers meet all kinds of faults
+    Combined,
     /// A minority is cut off for a while, without any other fault
     Cuts,
     /// A database fails over again and again
@@ -36,6 +39,7 @@ impl Scenario {
     pub fn options(self, seed: u64) -> Options {
         let nodes = match self {
             Self::Clocks | Self::Upgrades => 3 + seed % 4,
+            Self::Combined => 3,
             Self::Cuts | Self::Rivals => 3 + seed % 5,
             Self::Failovers | Self::Operator => operator::MACHINES as u64,
             Self::Outage => 40,
@@ -49,6 +53,7 @@ impl Scenario {
     pub fn run(self, options: Options) -> Report {
         match self {
             Self::Clocks => clocks::run(options),
+            Self::Combined => combined::run(options),
             Self::Cuts => cuts::run(options),
             Self::Failovers => operator::run_failovers(options),
             Self::Operator => operator::run(options),
@@ -64,6 +69,7 @@ impl Scenario {
     pub fn required(self) -> &'static [Situation] {
         match self {
             Self::Clocks => clocks::REQUIRED,
+            Self::Combined => combined::REQUIRED,
             Self::Cuts => cuts::REQUIRED,
             Self::Failovers => operator::REQUIRED_OF_FAILOVERS,
             Self::Operator => operator::REQUIRED,

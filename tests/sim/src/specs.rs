@@ -44,7 +44,7 @@ pub fn update(id: ServiceId, version: u64, spec: &Value) -> Write {
 }
 
 /// Returns the write that creates a network.
-pub(crate) fn create_network(id: ObjectId, spec: &Value) -> Write {
+pub fn create_network(id: ObjectId, spec: &Value) -> Write {
     Write::CreateObject {
         kind: Kind::Network,
         id,

@@ -15,7 +15,7 @@ use shoal_protocol::write::Write;
 use shoal_protocol::{ObjectId, ServiceId};
 
 use crate::specs::create_network;
-use crate::{JOB_IMAGE, Options, Report, Sim, Situation, Wanted, create_from, pick};
+use crate::{Options, Program, Report, Sim, Situation, Wanted, create_from, pick};
 
 pub(crate) const REQUIRED: &[Situation] = &[
     Situation::DaemonCrashed,
@@ -86,7 +86,7 @@ fn spec(service: ServiceId, replicas: u64) -> Value {
     }
 
     if is_job(service) {
-        template["ContainerSpec"]["Image"] = JOB_IMAGE.into();
+        template["ContainerSpec"]["Image"] = Program::Job.image().into();
         spec["Mode"] = json!({"ReplicatedJob": {"TotalCompletions": replicas, "MaxConcurrent": 2}});
     } else if service.0.is_multiple_of(2) {
         template["ContainerSpec"]["Healthcheck"] = json!({"Test": ["CMD", "check"]});

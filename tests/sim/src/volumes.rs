@@ -3,6 +3,7 @@
 //! The data of a volume are a list of numbers. Each step takes effect at once, at a random time.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use rand::RngExt;
 use shoal_control::core::Event;
@@ -14,6 +15,7 @@ use shoal_protocol::volume::{
 };
 use shoal_protocol::{NodeId, Time};
 
+use super::containers::mounted;
 use super::watchdog::Watchdog;
 use super::{Sim, Situation};
 
@@ -33,6 +35,9 @@ pub struct Storage {
     pub volumes: BTreeMap<String, Volume>,
     /// The standby copies by name, with their rows.
     pub copies: BTreeMap<String, (StandbyCopy, Vec<u64>)>,
+    /// The least time from one replication cycle to the next.
+    pub(super) cycle_time: Duration,
+    next_cycle: Time,
     /// True while the disk is nearly full.
     pub needs_room: bool,
     /// True if no task with a volume can start, for a reason that the node does not foresee.
@@ -86,14 +91,15 @@ impl Storage {
         }
     }
 
-    /// Keeps rows under the first free name of the form `NAME.aside-N`.
-    fn set_aside(&mut self, name: &str, rows: Option<Vec<u64>>) {
-        let Some(rows) = rows else { return };
+    /// Keeps rows under the first free name of the form `NAME.aside-N`, and returns that.
+    pub(super) fn set_aside(&mut self, name: &str, rows: Vec<u64>) -> String {
         let mut names = (1..).map(|number| format!("{name}{SET_ASIDE_INFIX}{number}"));
         let aside = names.find(|aside| !self.volumes.contains_key(aside));
         let aside = aside.expect("there are more names than volumes");
         let identity = None;
-        self.volumes.insert(aside, Volume { identity, rows });
+        self.volumes
+            .insert(aside.clone(), Volume { identity, rows });
+        aside
     }
 
     /// Gives a volume these rows, and sets aside those that it had.
@@ -102,7 +108,25 @@ impl Storage {
         let former = self
             .volumes
             .insert(name.to_owned(), Volume { identity, rows });
-        self.set_aside(name, former.map(|volume| volume.rows));
+        if let Some(former) = former {
+            self.set_aside(name, former.rows);
+        }
+    }
+
+    /// Makes the volume `chosen` the data of `name`. The former data never takes over the name `chosen`.
+    fn adopt(&mut self, name: &str, chosen: &str, identity: Identity) {
+        let volume = self
+            .volumes
+            .get_mut(chosen)
+            .expect("it is in the inventory");
+        if chosen == name {
+            volume.identity = Some(identity);
+            return;
+        }
+
+        let rows = std::mem::take(&mut volume.rows);
+        self.replace(name, identity, rows);
+        self.volumes.remove(chosen);
     }
 
     fn is_written_since_promotion(&self, name: &str) -> bool {
@@ -132,14 +156,6 @@ impl Storage {
     }
 }
 
-fn mounted(plan: &ContainerPlan) -> impl Iterator<Item = &String> {
-    plan.spec
-        .mounts
-        .iter()
-        .filter(|mount| mount.is_local_volume())
-        .map(|mount| &mount.source)
-}
-
 impl Sim {
     /// Returns the volumes of a machine, for a test to change them.
     pub fn storage_mut(&mut self, index: usize) -> &mut Storage {
@@ -156,7 +172,7 @@ impl Sim {
             .collect()
     }
 
-    /// Lets each daemon carry out some of its steps, and report its volumes.
+    /// Lets each daemon carry out some of its steps, and report its status.
     pub fn step_volumes(&mut self) {
         for index in 0..self.len() {
             self.step_watchdog(index);
@@ -173,7 +189,8 @@ impl Sim {
 
             let host = &self.hosts[index];
             if let Some(control) = host.control() {
-                let status = host.storage.report(control.local_status().clone());
+                let mut status = host.storage.report(control.local_status().clone());
+                status.verdicts.clone_from(&host.verdicts);
                 self.send_event(index, Event::Status(Box::new(status)));
             }
         }
@@ -190,17 +207,9 @@ impl Sim {
         self.disks.is_hung(index) || primary.is_some_and(|at| self.disks.is_hung(at))
     }
 
-    /// Returns true if a container may be created, and creates its missing volumes then, as a driver does.
-    pub(super) fn admit_to_volumes(&mut self, index: usize, container: &ContainerPlan) -> bool {
-        if !mounted(container).all(|name| self.may_mount(index, container, name)) {
-            return false;
-        }
-
-        let volumes = &mut self.hosts[index].storage.volumes;
-        for name in mounted(container) {
-            volumes.entry(name.clone()).or_default();
-        }
-        true
+    /// Returns true if the volumes of a container allow its creation.
+    pub(super) fn may_mount_volumes(&self, index: usize, container: &ContainerPlan) -> bool {
+        mounted(container).all(|name| self.may_mount(index, container, name))
     }
 
     fn may_mount(&self, index: usize, container: &ContainerPlan, name: &str) -> bool {
@@ -279,10 +288,8 @@ impl Sim {
                 self.responds_to(index, primary)
                     && self.hosts[primary].storage.volumes.contains_key(name)
             }
-            Step::Identify(_)
-            | Step::RemovePartialCopy(_)
-            | Step::SetCopyAside(_)
-            | Step::Replicate(_) => true,
+            Step::Replicate(_) => self.hosts[index].storage.next_cycle <= self.now,
+            Step::Identify(_) | Step::RemovePartialCopy(_) | Step::SetCopyAside(_) => true,
         };
         if !is_possible {
             return;
@@ -297,8 +304,11 @@ impl Sim {
                 });
             }
             Step::SetAside(name) => {
-                let volume = storage.volumes.remove(&name);
-                storage.set_aside(&name, volume.map(|volume| volume.rows));
+                let volume = storage
+                    .volumes
+                    .remove(&name)
+                    .expect("it is in the inventory");
+                storage.set_aside(&name, volume.rows);
                 self.cover(Situation::VolumeSetAside);
             }
             Step::Promote(name, identity) => {
@@ -319,11 +329,7 @@ impl Sim {
                 chosen,
                 identity,
             } => {
-                let volume = storage
-                    .volumes
-                    .remove(&chosen)
-                    .expect("only a volume is adopted");
-                storage.replace(&name, identity, volume.rows);
+                storage.adopt(&name, &chosen, identity);
                 self.cover(Situation::VolumeAdopted);
             }
             Step::RemovePartialCopy(name) | Step::RemoveCopy(name, _) => {
@@ -332,8 +338,11 @@ impl Sim {
                 self.cover(Situation::CopyRemoved);
             }
             Step::SetCopyAside(name) => {
-                let copy = storage.copies.remove(&name);
-                storage.set_aside(&name, copy.map(|(_, rows)| rows));
+                let (_, rows) = storage
+                    .copies
+                    .remove(&name)
+                    .expect("it is in the inventory");
+                storage.set_aside(&name, rows);
             }
             Step::Replicate(replication) => self.replicate(index, replication),
         }
@@ -360,7 +369,9 @@ impl Sim {
         }
 
         if self.responds_to(index, primary) {
-            self.hosts[index].storage.copies.extend(copies);
+            let storage = &mut self.hosts[index].storage;
+            storage.copies.extend(copies);
+            storage.next_cycle = self.now + storage.cycle_time;
         }
     }
 

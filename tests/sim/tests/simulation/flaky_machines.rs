@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use shoal_protocol::lease::LeaseId;
 use shoal_protocol::write::{CredentialsChange, Write};
 use shoal_protocol::{ServiceId, TaskId, TaskState};
-use shoal_sim::{Coverage, Options, SLOW_IMAGE, Sim, Situation};
+use shoal_sim::{Coverage, Options, Program, Sim, Situation};
 
 use crate::settle;
 use crate::suite::assert_covered;
@@ -28,7 +28,7 @@ impl Site {
     fn new(seed: u64, replicas: u64) -> Self {
         let mut spec = shoal_sim::spec("web", replicas, 0);
         spec["TaskTemplate"]["ContainerSpec"] =
-            json!({"Image": SLOW_IMAGE, "Healthcheck": {"Test": ["CMD", "check"]}});
+            json!({"Image": Program::Slow.image(), "Healthcheck": {"Test": ["CMD", "check"]}});
         let mut sim = Sim::new(Options::new(seed, 3));
         let create = Write::CreateService {
             id: WEB,

@@ -10,9 +10,11 @@ use shoal_protocol::token::Role;
 use shoal_protocol::value::{SlotTask, UpdateState};
 use shoal_protocol::write::{Write, WriteError};
 use shoal_protocol::{NodeId, ServiceId};
-use shoal_sim::{BROKEN_IMAGE, CRASHING_IMAGE, JOB_IMAGE, Options, Sim};
+use shoal_sim::{Options, Program, Sim};
 
 mod acme;
+mod combined;
+mod endpoints;
 mod flaky_machines;
 mod managers;
 mod peers;
@@ -471,7 +473,7 @@ fn a_restart_of_the_daemon_changes_nothing_about_ended_tasks() {
     let web = service(&mut sim, 0, 7, 3);
     settle(&mut sim, &BTreeMap::from([(web, 3)]));
     change(&mut sim, 0, web, |spec| {
-        spec["TaskTemplate"]["ContainerSpec"]["Image"] = CRASHING_IMAGE.into();
+        spec["TaskTemplate"]["ContainerSpec"]["Image"] = Program::Crashing.image().into();
         spec["TaskTemplate"]["RestartPolicy"] = serde_json::json!({"Condition": "none"});
         spec["UpdateConfig"] = serde_json::json!({"Parallelism": 0});
     });

@@ -9,7 +9,7 @@ use shoal_protocol::lease::LeaseId;
 use shoal_protocol::value::{Runs, ServiceObject};
 use shoal_protocol::write::{CredentialsChange, Write, WriteError, Written};
 use shoal_protocol::{Level, ServiceId, TaskId, WallTime};
-use shoal_sim::{CRASHING_IMAGE, JOB_IMAGE, Options, Sim};
+use shoal_sim::{Options, Program, Sim};
 
 const JOB: ServiceId = ServiceId(7);
 const HOUR_NANOS: u64 = 3_600_000_000_000;
@@ -139,7 +139,9 @@ impl Trial {
 fn each_time_starts_one_run_whenever_the_holder_dies() {
     for seed in 0..4 {
         let mut trial = Trial::new(seed);
-        trial.deploy(&job(JOB_IMAGE, "*/20 * * * * *")).unwrap();
+        trial
+            .deploy(&job(Program::Job.image(), "*/20 * * * * *"))
+            .unwrap();
         trial.advance(2);
         let mut want = Vec::new();
         for round in 0..6 {
@@ -194,7 +196,9 @@ fn summer_time_gives_one_run_in_the_night_of_either_change() {
         let mut trial = Trial::new(1);
         trial.set_clocks(&format!("{day}T00"));
         trial.advance(3);
-        trial.deploy(&job(JOB_IMAGE, "14 2 * * *")).unwrap();
+        trial
+            .deploy(&job(Program::Job.image(), "14 2 * * *"))
+            .unwrap();
         trial.advance(45);
         for hour in ["01", "02"] {
             trial.set_clocks(&format!("{day}T{hour}"));
@@ -211,7 +215,9 @@ fn one_wrong_clock_changes_nothing_and_without_a_majority_nothing_starts() {
         trial.advance(10);
         let holder = trial.sim.holder_of(LeaseId::CATALOG).unwrap();
         trial.sim.set_time_of_day(holder, hours);
-        trial.deploy(&job(JOB_IMAGE, "* * * * *")).unwrap();
+        trial
+            .deploy(&job(Program::Job.image(), "* * * * *"))
+            .unwrap();
         trial.advance(35);
         assert_eq!(trial.times(), ["2023-11-14T22:14:00Z"]);
         trial.sim.set_time_of_day((holder + 1) % 3, 5);
@@ -229,7 +235,9 @@ fn one_wrong_clock_changes_nothing_and_without_a_majority_nothing_starts() {
 #[test]
 fn clocks_that_were_all_wrong_neither_block_nor_repeat_runs() {
     let mut trial = Trial::new(3);
-    trial.deploy(&job(JOB_IMAGE, "14 * * * *")).unwrap();
+    trial
+        .deploy(&job(Program::Job.image(), "14 * * * *"))
+        .unwrap();
     trial.advance(45);
     for hour in [
         "1999-01-01T00",
@@ -259,7 +267,9 @@ fn clocks_that_were_all_wrong_neither_block_nor_repeat_runs() {
 #[test]
 fn an_outage_is_followed_by_one_run_unless_its_deadline_has_passed() {
     let mut trial = Trial::new(4);
-    trial.deploy(&job(JOB_IMAGE, "0 3 * * *")).unwrap();
+    trial
+        .deploy(&job(Program::Job.image(), "0 3 * * *"))
+        .unwrap();
     trial.advance(2);
     for (back_at, is_missed) in [("2023-12-20T04", false), ("2023-12-23T12", true)] {
         (0..4).for_each(|at| trial.sim.crash_machine(at));
@@ -283,7 +293,7 @@ fn a_run_that_hangs_outlives_a_deployment_skips_others_and_ends_at_its_limit() {
     spec["Labels"]["shoal.schedule.timeout"] = json!("25s");
     trial.deploy(&spec).unwrap();
     trial.advance(40);
-    spec["TaskTemplate"]["ContainerSpec"]["Image"] = json!(JOB_IMAGE);
+    spec["TaskTemplate"]["ContainerSpec"]["Image"] = json!(Program::Job.image());
     trial.deploy(&spec).unwrap();
     assert!(
         trial
@@ -317,13 +327,13 @@ fn a_failed_run_keeps_its_task_beyond_the_history_and_only_a_command_starts_anot
         (json!({"GlobalJob": {}}), 2),
     ] {
         let mut trial = Trial::new(6);
-        let mut spec = job(CRASHING_IMAGE, "@yearly");
+        let mut spec = job(Program::Crashing.image(), "@yearly");
         spec["Mode"] = mode;
         spec["TaskTemplate"]["RestartPolicy"] = json!({"MaxAttempts": attempts, "Delay": 1000});
         trial.deploy(&spec).unwrap();
         trial.write(Write::RunJob { id: JOB }).unwrap();
         trial.advance(12);
-        spec["TaskTemplate"]["ContainerSpec"]["Image"] = json!(JOB_IMAGE);
+        spec["TaskTemplate"]["ContainerSpec"]["Image"] = json!(Program::Job.image());
         let version = trial.deploy(&spec).unwrap().index;
         trial.advance(3);
         assert_eq!(
@@ -365,7 +375,9 @@ fn a_label_from_before_the_upgrade_is_only_a_label() {
         sim,
         started: BTreeMap::new(),
     };
-    trial.deploy(&job(JOB_IMAGE, "* * * * * *")).unwrap();
+    trial
+        .deploy(&job(Program::Job.image(), "* * * * * *"))
+        .unwrap();
     trial.advance(10);
     assert_eq!(
         (trial.times(), &trial.object().runs),
@@ -412,7 +424,7 @@ fn a_job_follows_the_front_doors_and_never_gets_an_empty_set() {
 
     label(&mut trial, 1, true);
     label(&mut trial, 2, true);
-    trial.deploy(&on_front_doors(JOB_IMAGE)).unwrap();
+    trial.deploy(&on_front_doors(Program::Job.image())).unwrap();
     assert_eq!(settle(&mut trial), "1 [192.0.2.1, 192.0.2.2]");
 
     trial.sim.crash_machine(2);
@@ -423,7 +435,9 @@ fn a_job_follows_the_front_doors_and_never_gets_an_empty_set() {
     assert_eq!(settle(&mut trial), "3 [192.0.2.2]");
 
     // A changed job runs at once, and after a failure again 10 and 20 s later.
-    trial.deploy(&on_front_doors(CRASHING_IMAGE)).unwrap();
+    trial
+        .deploy(&on_front_doors(Program::Crashing.image()))
+        .unwrap();
     trial.advance(30);
     assert_eq!(settle(&mut trial), "6 [192.0.2.2]");
     assert!(trial.status().contains("the run of job"));

@@ -74,7 +74,7 @@ fn an_update_continues_when_its_holder_dies_at_any_moment() {
 fn a_failing_update_is_rolled_back_when_its_holder_dies_at_any_moment() {
     for seed in 0..40 {
         let until_crash = Duration::from_millis(seed * 100);
-        let (state, images) = update_without_its_holder(seed, BROKEN_IMAGE, until_crash);
+        let (state, images) = update_without_its_holder(seed, Program::Broken.image(), until_crash);
         assert_eq!(
             (state, images),
             (UpdateState::RollbackCompleted, vec!["fake".to_owned(); 4]),
@@ -151,7 +151,7 @@ fn job_without_its_holder(seed: u64, machine: bool) -> usize {
     let job = ServiceId(7);
     let spec = serde_json::json!({
         "Name": "job",
-        "TaskTemplate": {"ContainerSpec": {"Image": JOB_IMAGE}, "RestartPolicy": {"Delay": 1_000_000}},
+        "TaskTemplate": {"ContainerSpec": {"Image": Program::Job.image()}, "RestartPolicy": {"Delay": 1_000_000}},
         "Mode": {"ReplicatedJob": {"TotalCompletions": 8, "MaxConcurrent": 3}},
     });
     sim.request(
@@ -219,7 +219,7 @@ fn crash_in_an_update(
         |sim: &Sim| -> BTreeSet<_> { sim.hosts().iter().flat_map(|host| host.running()).collect() };
     let before = running(&sim);
     change(&mut sim, 0, web, |spec| {
-        spec["TaskTemplate"]["ContainerSpec"]["Image"] = CRASHING_IMAGE.into();
+        spec["TaskTemplate"]["ContainerSpec"]["Image"] = Program::Crashing.image().into();
         spec["UpdateConfig"] =
             serde_json::json!({"Parallelism": parallelism, "FailureAction": action});
     });

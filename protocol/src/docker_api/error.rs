@@ -37,6 +37,9 @@ pub enum KnownError {
     /// The version in an update differs from the object's current version.
     #[error("update out of sequence")]
     OutOfSequence,
+    /// A write timed out before any lease holder had started it.
+    #[error("this write will not happen")]
+    WriteRefused,
     /// A backup failed to decrypt.
     #[error("failed to open the backup: the passphrase is wrong or the file is damaged")]
     WrongPassphrase,
@@ -53,6 +56,7 @@ impl KnownError {
             Self::RemovingLiveNode,
             Self::ImmutableData,
             Self::OutOfSequence,
+            Self::WriteRefused,
             Self::WrongPassphrase,
         ]
         .into_iter()

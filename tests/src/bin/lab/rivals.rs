@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
+use shoal_protocol::docker_api::KnownError;
 use shoal_tests::faults::{Fault, RunArgs};
 use shoal_tests::http;
 use shoal_tests::lab::{IMAGE, Lab};
@@ -214,11 +215,10 @@ fn change(lab: &Lab, equal: bool, node: usize, object: usize, tag: String) -> Op
         Ok((200, _)) => (Said::Done, String::new()),
         Ok((status, answer)) => {
             let text = answer["message"].as_str().unwrap_or_default().to_owned();
-            let said = match status {
-                _ if text.contains("out of sequence") => Said::Denied,
-                _ if text.contains("will not happen") => Said::Refused,
-                500.. => Said::Unsure,
-                _ => Said::Denied,
+            let said = match KnownError::parse(&text) {
+                Some(KnownError::WriteRefused) => Said::Refused,
+                None if status >= 500 => Said::Unsure,
+                Some(_) | None => Said::Denied,
             };
             (said, text)
         }

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use shoal_protocol::catalog::RequestNumber;
+use shoal_protocol::docker_api::KnownError;
 use shoal_protocol::message::PeerMessage;
 use shoal_protocol::write::{Write, WriteError, Written};
 use shoal_protocol::{NodeId, Time};
@@ -405,7 +406,7 @@ impl Requests {
                 "{cause}; the write may still take effect; {remedy}"
             ))
         } else {
-            WriteError::NoQuorum(format!("{cause}; this write will not happen; {remedy}"))
+            WriteError::NoQuorum(format!("{cause}; {}; {remedy}", KnownError::WriteRefused))
         }
     }
 }

@@ -6,6 +6,9 @@
 
 SLOWEST_SHOWN=5
 
+# The percentage of a core that a test cluster needs. With less, its daemons miss each other's heartbeats.
+CLUSTER_CPU_PERCENT=55
+
 # Prints seconds as minutes and seconds.
 clock() {
   printf '%d:%02d' $(($1 / 60)) $(($1 % 60))
@@ -89,9 +92,28 @@ list_ignored() {
   cargo nextest list --workspace --cargo-quiet --color never --message-format oneline --run-ignored only "$@"
 }
 
-# Runs the ignored tests that these flags of nextest select.
+# Prints the percentage of a core that two busy processes get together. Unlike the number of cores, that reflects a
+# quota and the load of other programs.
+available_cpu_percent() {
+  local TIMEFORMAT=%P percent
+  percent=$({ time {
+    timeout 2 sh -c 'while :; do :; done' &
+    timeout 2 sh -c 'while :; do :; done' &
+    wait
+  }; } 2>&1)
+  echo "${percent%[.,]*}"
+}
+
+# Runs the ignored tests that these flags of nextest select. The profiles assume two free cores.
 run_ignored() {
-  local flags=("$@")
+  local flags=("$@") percent clusters
+  percent=$(available_cpu_percent)
+  clusters=$((percent > CLUSTER_CPU_PERCENT ? percent / CLUSTER_CPU_PERCENT : 1))
+  if [ "$clusters" -lt 3 ] && [ -z "${NEXTEST_TEST_THREADS:-}" ]; then
+    loudly "only $percent% of a core is available, so the tests run $clusters at a time"
+    flags+=(--test-threads "$clusters")
+  fi
+
   if ! has_ipv6_loopback; then
     list_ignored "$@" | awk '/ipv6/ && !/::(e2e|drivers) / { print $2 ": this machine has no ::1" }' >>"$SHOAL_SKIPPED"
     mapfile -t -O ${#flags[@]} flags < <(echo -- && sed -n 's/^\(.*\): this machine has no ::1$/--skip\n\1/p' "$SHOAL_SKIPPED")

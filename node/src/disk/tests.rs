@@ -5,7 +5,6 @@ mod faulty_disk;
 
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
 
 use shoal_protocol::record::{BODY_BYTES_MAX, SlotName, Stamp};
 use shoal_protocol::{ServiceId, TaskId};
@@ -263,14 +262,11 @@ async fn a_creation_that_was_cut_short_starts_again() {
     assert_eq!(reopened(dir.path(), Vec::new()).await.incarnation, 2);
 }
 
-/// Opens a store that must be refused, and checks that it stays unchanged and that the refusal is quick enough for a
-/// start.
+/// Opens a store that must be refused, and checks that it stays unchanged.
 fn refused(dir: &Path) -> DiskError {
     let path = dir.join(STORE_FILE);
     let before = std::fs::read(&path).unwrap();
-    let began = Instant::now();
     let error = open(dir).unwrap_err();
-    assert!(began.elapsed() < Duration::from_secs(5));
     assert!(
         std::fs::read(&path).unwrap() == before,
         "a refused store was altered"

@@ -49,6 +49,9 @@ mod volumes;
 /// Timeout for waiting, far longer than anything here takes.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
+/// Timeout for a repair that a notification of the kernel triggers. The periodic check would take twice as long.
+const NOTIFIED_REPAIR_TIMEOUT: Duration = Duration::from_secs(15);
+
 /// Runs a test in a network namespace of its own. Threads that are started from this one are in it, too.
 fn isolated(test: impl Future<Output = anyhow::Result<()>>) {
     // SAFETY: only the network is separated; file descriptor tables stay shared.

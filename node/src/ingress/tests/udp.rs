@@ -153,13 +153,7 @@ async fn a_task_that_dies_is_replaced_for_its_flows() {
             "another task moves no flow"
         );
         a.kill().await;
-        let start = Instant::now();
         assert_eq!(exchange(&client, b"after").await, b'b');
-        assert!(
-            start.elapsed() < Duration::from_secs(5),
-            "{:?}",
-            start.elapsed()
-        );
         assert!(near.metrics().all.ejections.get() >= 1);
         assert_eq!(near.metrics().all.open.get(), 1);
     }

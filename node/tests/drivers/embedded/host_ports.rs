@@ -168,7 +168,7 @@ fn node_address(running: &Running) -> anyhow::Result<std::net::IpAddr> {
 /// Guards against CVE-2025-54388, CVE-2025-54410: ports are open after the firewall was loaded again.
 #[test]
 #[ignore = "needs root"]
-fn rules_that_are_flushed_are_back_within_a_second() {
+fn rules_that_are_flushed_are_restored_before_the_periodic_check() {
     isolated(async {
         let neighbour = Neighbour::new(1)?;
         let (node, driver) = Node::new().await?;
@@ -206,7 +206,7 @@ fn rules_that_are_flushed_are_back_within_a_second() {
             let since = Instant::now();
             while !is_there()? {
                 ensure!(
-                    since.elapsed() < Duration::from_secs(1),
+                    since.elapsed() < super::NOTIFIED_REPAIR_TIMEOUT,
                     "{command}: it is not repaired"
                 );
                 tokio::time::sleep(Duration::from_millis(20)).await;

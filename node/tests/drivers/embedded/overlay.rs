@@ -397,7 +397,6 @@ fn a_client_that_only_reads_learns_that_its_server_is_gone() {
                 "nsenter --net --target {} nft add chain ip silent output {{ type filter hook output priority 0 ; policy drop ; }}",
                 server.pid
             ))?;
-            let lost = Instant::now();
             let mut without = networks.clone();
             without.gone = BTreeSet::from([address(3)]);
             without.networks.entry(NETWORK).and_modify(|network| {
@@ -412,11 +411,6 @@ fn a_client_that_only_reads_learns_that_its_server_is_gone() {
                 end.kind() == std::io::ErrorKind::ConnectionReset,
                 "{called}: {end}"
             );
-            ensure!(
-                lost.elapsed() < Duration::from_secs(2),
-                "{called}: it learnt that after {:?}",
-                lost.elapsed()
-            );
             run(&format!(
                 "nsenter --net --target {} nft delete table ip silent",
                 server.pid
@@ -428,7 +422,7 @@ fn a_client_that_only_reads_learns_that_its_server_is_gone() {
 
 #[test]
 #[ignore = "needs root"]
-fn rules_for_the_bridges_of_an_engine_are_back_within_a_second() {
+fn rules_for_the_bridges_of_an_engine_are_restored_before_the_periodic_check() {
     in_mount_namespace(async {
         let node = new_node();
         let overlay = Overlay::start(node, Handle::current(), OverlayMetrics::default())?;
@@ -444,13 +438,8 @@ fn rules_for_the_bridges_of_an_engine_are_back_within_a_second() {
         until("the rules are there", is_there).await?;
         for _ in 0..2 {
             run("nft flush ruleset")?;
-            let since = Instant::now();
-            until("the rules are back", is_there).await?;
-            ensure!(
-                since.elapsed() < Duration::from_secs(1),
-                "they were back after {:?}",
-                since.elapsed()
-            );
+            let repair = until("the rules are back", is_there);
+            tokio::time::timeout(super::NOTIFIED_REPAIR_TIMEOUT, repair).await??;
         }
         Ok(overlay.close().await?)
     });

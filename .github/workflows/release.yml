@@ -1,4 +1,4 @@
-# Builds the packages of a tag and the client for macOS, starts that on a Mac, and attaches all to a draft release.
+# Tests a tag, builds its packages and the client for macOS, starts that on a Mac, and attaches all to a draft release.
 #
 # Untried: actionlint accepts this file, but it has never run on a forge.
 name: release
@@ -11,11 +11,17 @@ permissions:
   contents: read
 
 jobs:
+  tests:
+    uses: ./.github/workflows/suite.yml
+    with:
+      parts: '["ci", "shard-1", "shard-2", "shard-3"]'
+
+  # What is shipped is built without a cache.
   build:
     runs-on: ubuntu-24.04
     # Programs that are linked on the runner itself would need a newer glibc than Debian 12 has.
     container: rust:1.95-bookworm
-    timeout-minutes: 120
+    timeout-minutes: 240
     steps:
       - uses: actions/checkout@v5
         with:
@@ -49,7 +55,7 @@ jobs:
           ./shoal --version
 
   draft:
-    needs: macos
+    needs: [tests, macos]
     runs-on: ubuntu-24.04
     timeout-minutes: 10
     permissions:

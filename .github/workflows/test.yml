@@ -17,25 +17,9 @@ concurrency:
 
 jobs:
   ci:
-    runs-on: ubuntu-24.04
-    timeout-minutes: 90
-    container:
-      # The tests install Debian 12's packages. The version of Rust is fixed, so that a new lint fails no pull request.
-      image: rust:1.95-bookworm
-      # The tests make namespaces, mounts and control groups. Containers need a /tmp that is not on overlayfs.
-      options: --privileged --cgroupns=host --init --volume /tmp
-    steps:
-      - uses: actions/checkout@v5
-        with:
-          # The test of an upgrade builds the last release.
-          fetch-depth: 0
-          persist-credentials: false
-      - name: Install the linters
-        run: rustup component add clippy rustfmt
-      - name: Run the lints, the tests and the stories
-        run: |
-          git config --global --add safe.directory "$GITHUB_WORKSPACE"
-          .ci/run
+    uses: ./.github/workflows/suite.yml
+    with:
+      parts: '["ci"]'
 
   macos:
     runs-on: macos-15
@@ -44,5 +28,6 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+      - uses: Swatinem/rust-cache@v2
       - name: Build and start the client
         run: cargo run --locked --package shoal-cli --bin shoal -- --version

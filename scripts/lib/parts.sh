@@ -84,7 +84,7 @@ run_central() {
   run_ignored --profile central
 }
 
-part stories 'the tutorial, the install page, a promotion, ACME, a schedule, a relay, packet paths, Docker, chaos'
+part stories 'the tutorial, the install page, an upgrade, a promotion, ACME, a schedule, a relay, packet paths, Docker, chaos'
 run_stories() {
   build_tests
   prepare_stories

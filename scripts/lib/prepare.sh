@@ -5,6 +5,7 @@
 
 RUFF=ruff==0.17.8
 CARGO_DENY_VERSION=0.19.0
+LAST_RELEASE=ed8bd14
 
 need_ruff() {
   local venv=$PWD/target/tools/$RUFF
@@ -119,6 +120,7 @@ prepare_stories() {
   need h2load nghttp2-client
   need pebble pebble
   prepare_tutorial
+  build_release "$LAST_RELEASE"
 }
 
 prepare_backups() {
@@ -238,7 +240,7 @@ prepare_tutorial() {
 prepare_upgrade() {
   local commit
   prepare_databases
-  for commit in c7ddfca 147022e e5d2c459 984fa14 5a561b2 ed8bd14; do
+  for commit in c7ddfca 147022e e5d2c459 984fa14 5a561b2 "$LAST_RELEASE"; do
     build_release "$commit"
   done
 }

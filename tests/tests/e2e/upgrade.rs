@@ -201,13 +201,7 @@ fn check_requests(
 
 #[test]
 #[ignore = "needs root"]
-fn a_cluster_of_0_5_is_upgraded_node_by_node_and_back_while_it_works() -> Result<()> {
-    upgrade_from(V0_5, Level(6))
-}
-
-#[test]
-#[ignore = "needs root"]
-fn a_cluster_of_0_4_is_upgraded_in_the_same_way() -> Result<()> {
+fn a_cluster_of_0_4_is_upgraded_node_by_node_and_back_while_it_works() -> Result<()> {
     upgrade_from(V0_4, Level(5))
 }
 
@@ -231,87 +225,100 @@ fn a_cluster_of_0_1_is_upgraded_in_the_same_way() -> Result<()> {
 
 /// Upgrades a cluster of a release, whose level is `level`.
 fn upgrade_from(release: &str, level: Level) -> Result<()> {
-    let mut random = seeded()?;
     let old = released_programs(release)?;
-    let new = bin_dir()?;
     let cluster = cluster(5, Driver::Embedded, |config| {
         config.use_roles();
         config.bin_dir = old.clone();
     })?;
+    check(&cluster, upgrade_under_load(&cluster, &old, level))
+}
+
+fn upgrade_under_load(lab: &Lab, old: &Path, level: Level) -> Result<()> {
+    let mut random = seeded()?;
+    let new = bin_dir()?;
     let out = tempfile::tempdir()?;
-    let result = (|| {
-        cluster.form()?;
-        cluster.load_image()?;
-        cluster.load_packages(PACKAGES[0], &PACKAGES[1..])?;
-        serve(&cluster, out.path())?;
-        let mut before = containers(&cluster);
-        let mut written = Written(Vec::new());
-        let mut restarts = Vec::new();
-        let load = Load::start(&cluster, &[1, 2, 3, 4, 5], PUBLISHED, PER_SECOND);
-        for (stage, programs) in [("forward", &new), ("back", &old), ("forward again", &new)] {
-            let mut order: Vec<usize> = (1..=5).collect();
-            order.shuffle(&mut random);
-            println!("{stage}: {order:?}");
-            let seen = database::watch(out.path(), WAIT, || {
-                for node in order {
-                    restarts.push((node, replace(&cluster, node, programs)?));
-                    let through = *[1, 2, 3].choose(&mut random).context("no manager")?;
-                    written
-                        .write(&cluster, through)
-                        .with_context(|| stage.to_owned())?;
-                }
-                Ok(())
-            })?;
-            ensure!(!seen.ran_twice, "{stage}: two servers used one directory");
-            println!(
-                "{stage}: {:.1?} without a row at most",
-                seen.longest_silence
-            );
-            let now = containers(&cluster);
-            ensure!(
-                now == before,
-                "{stage}: containers were restarted: {before:?}, now {now:?}"
-            );
-            // The next version adopts containers of this one.
-            let name = format!("made-{}", restarts.len());
-            let more = [
-                "--name",
-                &name,
-                "--network",
-                "app",
-                "--mode",
-                "global",
-                IMAGE,
-            ];
-            cluster.node(3).shoal().ok(&[&CREATE[..], &more].concat())?;
-            before = containers(&cluster);
-        }
-        let shoal = cluster.node(1).shoal();
-        shoal.ok(&["upgrade", "finish"])?;
-        written.write(&cluster, 2)?;
-        if level < Level::DATA_RULES {
-            keeps_its_rule(&cluster)?;
-        }
-        check_requests(&cluster, &load.stop()?, &restarts)?;
-        ensure!(
-            containers(&cluster) == before,
-            "containers were restarted: {before:?}, now {:?}",
-            containers(&cluster)
+    lab.form()?;
+    lab.load_image()?;
+    lab.load_packages(PACKAGES[0], &PACKAGES[1..])?;
+    serve(lab, out.path())?;
+
+    let mut before = containers(lab);
+    let mut written = Written(Vec::new());
+    let mut restarts = Vec::new();
+    let load = Load::start(lab, &[1, 2, 3, 4, 5], PUBLISHED, PER_SECOND);
+
+    for (stage, programs) in [
+        ("forward", new.as_path()),
+        ("back", old),
+        ("forward again", new.as_path()),
+    ] {
+        let mut order: Vec<usize> = (1..=5).collect();
+        order.shuffle(&mut random);
+        println!("{stage}: {order:?}");
+
+        let seen = database::watch(out.path(), WAIT, || {
+            for node in order {
+                restarts.push((node, replace(lab, node, programs)?));
+                let through = *[1, 2, 3].choose(&mut random).context("no manager")?;
+                written
+                    .write(lab, through)
+                    .with_context(|| stage.to_owned())?;
+            }
+            Ok(())
+        })?;
+        ensure!(!seen.ran_twice, "{stage}: two servers used one directory");
+        println!(
+            "{stage}: {:.1?} without a row at most",
+            seen.longest_silence
         );
-        let acknowledged = database::acknowledged(out.path())?;
-        let client = [&["exec", "client"], &PRINT_ROWS[..]].concat();
-        database::check_rows(&acknowledged, &cluster.node(5).shoal().ok(&client)?)?;
-        if level < Level::CURRENT {
-            stays_out(&cluster, &old)?;
-        }
-        written.check(&cluster)
-    })();
-    check(&cluster, result)
+        let now = containers(lab);
+        ensure!(
+            now == before,
+            "{stage}: containers were restarted: {before:?}, now {now:?}"
+        );
+
+        // The next version adopts containers of this one.
+        let name = format!("made-{}", restarts.len());
+        let more = [
+            "--name",
+            &name,
+            "--network",
+            "app",
+            "--mode",
+            "global",
+            IMAGE,
+        ];
+        lab.node(3).shoal().ok(&[&CREATE[..], &more].concat())?;
+        before = containers(lab);
+    }
+
+    let shoal = lab.node(1).shoal();
+    shoal.ok(&["upgrade", "finish"])?;
+    written.write(lab, 2)?;
+    if level < Level::DATA_RULES {
+        check_node_loss_default(lab)?;
+    }
+
+    check_requests(lab, &load.stop()?, &restarts)?;
+    ensure!(
+        containers(lab) == before,
+        "containers were restarted: {before:?}, now {:?}",
+        containers(lab)
+    );
+
+    let acknowledged = database::acknowledged(out.path())?;
+    let client = [&["exec", "client"], &PRINT_ROWS[..]].concat();
+    database::check_rows(&acknowledged, &lab.node(5).shoal().ok(&client)?)?;
+
+    if level < Level::CURRENT {
+        check_downgrade_is_refused(lab, old)?;
+    }
+    written.check(lab)
 }
 
 /// The cluster names the services that would start without their data, until its operator changes the rule. Neither
 /// that nor a write that changes nothing replaces a task, as the caller checks.
-fn keeps_its_rule(lab: &Lab) -> Result<()> {
+fn check_node_loss_default(lab: &Lab) -> Result<()> {
     let shoal = lab.node(1).shoal();
     let is_named = || {
         anyhow::Ok(
@@ -329,7 +336,7 @@ fn keeps_its_rule(lab: &Lab) -> Result<()> {
 }
 
 /// After the upgrade was finished, the older daemon does not start, and says why.
-fn stays_out(lab: &Lab, old: &Path) -> Result<()> {
+fn check_downgrade_is_refused(lab: &Lab, old: &Path) -> Result<()> {
     let node = lab.node(5);
     node.stop()?;
     node.install(old)?;
@@ -382,4 +389,14 @@ fn a_cluster_of_the_first_version_is_upgraded_at_once() -> Result<()> {
         Ok(())
     })();
     check(&cluster, result)
+}
+
+mod story {
+    use super::*;
+
+    #[test]
+    #[ignore = "needs root"]
+    fn a_cluster_of_0_5_is_upgraded_node_by_node_and_back_while_it_works() -> Result<()> {
+        upgrade_from(V0_5, Level(6))
+    }
 }

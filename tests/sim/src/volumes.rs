@@ -151,6 +151,12 @@ impl Storage {
                 .iter()
                 .map(|(name, (copy, _))| (name.clone(), Some(*copy)))
                 .collect(),
+            inherited: self
+                .checks
+                .iter()
+                .filter(|(_, check)| check.is_inherited)
+                .map(|(name, _)| name.clone())
+                .collect(),
             ..Inventory::default()
         }
     }

@@ -159,3 +159,14 @@ fn a_new_holder_finishes_what_may_have_been_decided() {
         assert_eq!(takeover.next(2, at(applied)), want, "{name}");
     }
 }
+
+#[test]
+fn a_decision_that_arrives_early_is_kept_until_all_before_it_have() {
+    let mut history = voter();
+    history.decided(at(5), at(6));
+    history.decided(at(3), at(4));
+    assert_eq!(history.applied(), at(4));
+
+    history.decided(at(4), at(5));
+    assert_eq!(history.applied(), at(6));
+}

@@ -445,6 +445,17 @@ fn leases_are_spread_over_all_nodes() {
 
 #[test]
 fn a_change_that_its_proposer_left_half_done_is_completed() {
+    let voters = resume_change(true);
+    assert_eq!((voters.version, voters.members), (3, vec![id(1)]));
+}
+
+#[test]
+fn the_voters_do_not_change_until_a_majority_has_accepted() {
+    assert_eq!(resume_change(false).version, 2);
+}
+
+/// Lets one of two voters resume a change that the other has begun, and returns the voters ten seconds later.
+fn resume_change(other_accepts: bool) -> VoterSet {
     let me = id(1);
     let other = id(2);
     let durable = Durable {
@@ -472,40 +483,29 @@ fn a_change_that_its_proposer_left_half_done_is_completed() {
         Time(0),
     );
     assert!(!leases.may_append(2, LeaseId::CATALOG, 1), "sealed");
-    let mut prepared = false;
-    for now in (0..10_000).step_by(100) {
-        leases.handle_event(Event::Tick, Time(now));
+
+    for now in (0..10_000).step_by(100).map(Time) {
+        leases.handle_event(Event::Tick, now);
         while let Some(action) = leases.poll_action() {
             if let Action::Persist { token, .. } = action {
-                leases.handle_event(Event::Persisted(token), Time(now));
-            } else if let Action::Send {
-                to,
-                message: LeaseMessage::Prepare { version, ballot },
-            } = action
-            {
-                prepared = true;
-                let message = LeaseMessage::Promise {
-                    version,
-                    ballot,
-                    accepted: None,
-                };
-                leases.handle_event(Event::Message { from: to, message }, Time(now));
-            } else if let Action::Send {
-                to,
-                message:
+                leases.handle_event(Event::Persisted(token), now);
+            } else if let Action::Send { to, message } = action {
+                let message = match message {
+                    LeaseMessage::Prepare { version, ballot } => LeaseMessage::Promise {
+                        version,
+                        ballot,
+                        accepted: None,
+                    },
                     LeaseMessage::Accept {
                         version, ballot, ..
-                    },
-            } = action
-            {
-                let message = LeaseMessage::Accepted { version, ballot };
-                leases.handle_event(Event::Message { from: to, message }, Time(now));
+                    } if other_accepts => LeaseMessage::Accepted { version, ballot },
+                    _ => continue,
+                };
+                leases.handle_event(Event::Message { from: to, message }, now);
             }
         }
     }
-    assert!(prepared);
-    assert_eq!(leases.voters().version, 3);
-    assert_eq!(leases.voters().members, [me]);
+    leases.voters().clone()
 }
 
 #[test]

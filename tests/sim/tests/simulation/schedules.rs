@@ -6,6 +6,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use shoal_control::core::Control;
 use shoal_protocol::lease::LeaseId;
+use shoal_protocol::spec::schedule::FRONT_DOORS_VARIABLE;
 use shoal_protocol::value::{Runs, ServiceObject};
 use shoal_protocol::write::{CredentialsChange, Write, WriteError, Written};
 use shoal_protocol::{Level, ServiceId, TaskId, WallTime};
@@ -426,6 +427,9 @@ fn a_job_follows_the_front_doors_and_never_gets_an_empty_set() {
     label(&mut trial, 2, true);
     trial.deploy(&on_front_doors(Program::Job.image())).unwrap();
     assert_eq!(settle(&mut trial), "1 [192.0.2.1, 192.0.2.2]");
+    let plans = Vec::from_iter(trial.sim.hosts().iter().flat_map(|host| host.plans()));
+    let variable = format!("{FRONT_DOORS_VARIABLE}=192.0.2.1 192.0.2.2");
+    assert!(plans.iter().any(|plan| plan.spec.env.contains(&variable)));
 
     trial.sim.crash_machine(2);
     assert_eq!(settle(&mut trial), "2 [192.0.2.1]");
@@ -441,4 +445,26 @@ fn a_job_follows_the_front_doors_and_never_gets_an_empty_set() {
     trial.advance(30);
     assert_eq!(settle(&mut trial), "6 [192.0.2.2]");
     assert!(trial.status().contains("the run of job"));
+}
+
+#[test]
+fn a_job_follows_the_ingress_nodes_only_once_all_nodes_can_read_its_runs() {
+    for (level, has_runs) in [(Level::SCHEDULES, false), (Level::FRONT_DOORS, true)] {
+        let mut sim = Sim::new(Options {
+            level,
+            ..Options::new(7, 3)
+        });
+        sim.submit(0, Write::RaiseLevel { to: level }).unwrap();
+
+        let mut spec = job(Program::Job.image(), "");
+        spec["Labels"] = json!({"shoal.on": "front-doors"});
+        let response = sim.submit(0, shoal_sim::create_from(JOB, &spec));
+
+        let stored = sim.hosts()[0].store().service(JOB);
+        assert_eq!(
+            stored.is_some_and(|job| job.runs.is_some()),
+            has_runs,
+            "{level}: {response:?}"
+        );
+    }
 }

@@ -19,6 +19,7 @@ use shoal_sim::{Coverage, Options, Sim, Situation};
 use crate::suite::{assert_covered, replayed_seed};
 
 mod failover;
+mod placement;
 
 const VOLUMES: [&str; 2] = ["db", "log"];
 const TICK: Duration = Duration::from_millis(250);
@@ -144,7 +145,7 @@ impl Run {
         }
     }
 
-    fn problems(&self) -> String {
+    fn findings(&self) -> Findings {
         let mut findings = Findings::default();
         let mut hosts = self.sim.hosts().iter();
         self.decide(
@@ -154,6 +155,10 @@ impl Run {
             |facts| health::check(facts, self.sim.now().wall, &mut findings),
         );
         findings
+    }
+
+    fn problems(&self) -> String {
+        self.findings()
             .problems
             .into_iter()
             .map(|problem| problem.message)

@@ -115,3 +115,61 @@ impl Grantor {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use shoal_protocol::value::Value;
+    use shoal_protocol::volume::{Fence, Identity, VolumeRecord};
+    use shoal_protocol::{Key, Stamp, WallTime};
+
+    use super::*;
+
+    const ME: NodeId = NodeId(1);
+    const PRIMARY: NodeId = NodeId(2);
+    const DATA: Identity = Identity {
+        id: 7,
+        generation: 1,
+    };
+
+    #[test]
+    fn only_the_recorded_primary_gets_a_lease_for_the_recorded_data_and_a_bounded_term() {
+        let record = Value::Volume(VolumeRecord::new("db", DATA, PRIMARY));
+        let stamp = Stamp {
+            lineage: 0,
+            epoch: 1,
+            seq: 1,
+        };
+        let mut store = Store::new();
+        store.merge(&Store::seal(Key::volume("db"), stamp, ME, Some(&record)).unwrap());
+
+        let too_long = TERM_MAX + Duration::from_secs(1);
+        for (name, from, identity, term, grants) in [
+            ("as recorded", PRIMARY, DATA, TERM_MAX, 1),
+            ("another node", NodeId(3), DATA, TERM_MAX, 0),
+            ("another generation", PRIMARY, DATA.next(), TERM_MAX, 0),
+            ("too long", PRIMARY, DATA, too_long, 0),
+        ] {
+            let fence = Fence {
+                witness: ME,
+                term,
+                since: WallTime(0),
+            };
+            let claim = Claim {
+                volume: "db".to_owned(),
+                identity,
+                fence,
+            };
+
+            let granted = Grantor::new(ME, Time(0)).grant(
+                from,
+                vec![claim],
+                &store,
+                &NodeStatus::default(),
+                Time(0),
+            );
+            assert_eq!(granted.len(), grants, "{name}");
+        }
+    }
+}

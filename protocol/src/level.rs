@@ -30,7 +30,7 @@ impl Level {
     pub const FIRST: Level = Level(2);
 
     /// The level of this version, the highest that it supports.
-    pub const CURRENT: Level = Level(6);
+    pub const CURRENT: Level = Level(7);
 
     /// From this level on, nodes prepare a task's successor while the task still runs (desired state
     /// [`crate::TaskState::Ready`]).
@@ -129,6 +129,14 @@ impl Level {
     /// From this level on, updates can be guarded ([`crate::spec::guard`]), and ingress nodes report their verdicts on
     /// new tasks ([`crate::value::NodeStatus::verdicts`]).
     pub const GUARDED_UPDATES: Level = Level(6);
+
+    /// From this level on, nodes report which volumes of images hold files
+    /// ([`crate::value::NodeStatus::nonempty_image_volumes`]).
+    pub const IMAGE_DATA: Level = Level(7);
+
+    /// From this level on, a slot records why its tasks are replaced, and when a new one has passed its check
+    /// ([`crate::value::Slot::reasons`], [`crate::value::Slot::passed`]).
+    pub const RECORDED_DECISIONS: Level = Level(7);
 
     /// Refuses `feature` if this level is below `needed`, the level that introduced it.
     pub fn require(self, needed: Level, feature: &str) -> Result<(), LevelTooLow> {

@@ -18,6 +18,7 @@ pub mod cluster;
 pub mod constraint;
 pub mod container;
 pub mod data;
+pub mod data_class;
 mod defaults;
 pub mod device;
 pub mod discovery;

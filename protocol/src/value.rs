@@ -237,7 +237,7 @@ impl Value {
             Self::Node(value) => codec::encode(value),
             Self::Service(value) => codec::encode_truncated(value.trailing_zero_fields(), value),
             Self::Progress(value) => codec::encode(value),
-            Self::Slot(value) => codec::encode_truncated(usize::from(value.home.is_none()), value),
+            Self::Slot(value) => codec::encode_truncated(value.trailing_zero_fields(), value),
             Self::NodeStatus(value) => codec::encode_truncated(value.trailing_zero_fields(), value),
             Self::TaskReport(value) => {
                 codec::encode_truncated(usize::from(value.unnamed_volumes.is_none()), value)
@@ -446,12 +446,39 @@ pub struct Slot {
     /// The node on which the slot's last task kept data ([`TaskReport::keeps_data`]). Unlike reports, this survives the
     /// loss of that node. `None` below [`Level::REMEMBERED_DATA`].
     pub home: Option<NodeId>,
+    /// Why tasks are replaced, where that is no error and so not in their notes. Empty below
+    /// [`Level::RECORDED_DECISIONS`].
+    pub reasons: BTreeMap<TaskId, String>,
+    /// The last task that has passed the check of a guarded update, and the time of that by its node's clock. `None`
+    /// below [`Level::RECORDED_DECISIONS`].
+    pub passed: Option<(TaskId, WallTime)>,
 }
 
 impl Slot {
+    /// Returns why a task waits, is being replaced or was replaced; empty if there is nothing to explain.
+    pub fn reason<'a>(&'a self, task: &'a SlotTask) -> &'a str {
+        match self.reasons.get(&task.id) {
+            Some(reason) if task.note.is_empty() => reason,
+            Some(_) | None => &task.note,
+        }
+    }
+
+    /// Returns the number of trailing fields that are zero. Each encodes to one byte.
+    fn trailing_zero_fields(&self) -> usize {
+        let unset = [
+            self.passed.is_none(),
+            self.reasons.is_empty(),
+            self.home.is_none(),
+        ];
+        unset.into_iter().take_while(|is_unset| *is_unset).count()
+    }
+
     /// Returns a slot with these tasks, which have kept no data.
     pub fn new(tasks: Vec<SlotTask>) -> Self {
-        Self { tasks, home: None }
+        Self {
+            tasks,
+            ..Slot::default()
+        }
     }
 
     /// Returns the tasks that are meant to run.

@@ -24,11 +24,15 @@ use shoal_protocol::{NodeId, ServiceId};
 
 use crate::store::Store;
 
+mod abandoned;
 pub mod changes;
+pub mod class;
 #[cfg(test)]
 mod tests;
 pub mod usage;
 pub mod writers;
+
+pub use abandoned::abandoned_volumes;
 
 /// The only slot that keeps the volumes of its image.
 pub const FIRST_SLOT: SlotName = SlotName::Replica(1);

@@ -8,8 +8,9 @@
 use std::time::Duration;
 
 use shoal_protocol::lease::VoterSet;
-use shoal_protocol::spec::{ModeKind, OnNodeLoss, ServiceSpec, TaskTemplate};
-use shoal_protocol::value::{Impairment, ImpairmentKind, TaskReport};
+use shoal_protocol::spec::data_class::{DataClass, Event};
+use shoal_protocol::spec::{ModeKind, OnNodeLoss, ServiceSpec};
+use shoal_protocol::value::{Impairment, ImpairmentKind};
 use shoal_protocol::{NodeId, WallTime};
 
 use crate::store::Store;
@@ -146,29 +147,11 @@ pub fn is_widespread(store: &Store, is_live: impl Fn(NodeId) -> bool) -> bool {
     faulty.len() > others.len()
 }
 
-/// Returns whether a task writes to no storage that outlives it.
-pub fn is_stateless(template: &TaskTemplate, report: Option<&TaskReport>) -> bool {
-    template.container_spec.data_mounts().next().is_none()
-        && !report.is_some_and(|report| report.keeps_data)
-}
-
-/// Returns whether a task is moved off an unfit node: it would start elsewhere at once if the node were lost, and it
-/// leaves no volume behind.
-pub fn is_movable(
-    spec: &ServiceSpec,
-    template: &TaskTemplate,
-    report: Option<&TaskReport>,
-) -> bool {
-    if matches!(spec.mode.kind(), ModeKind::Global | ModeKind::GlobalJob) {
-        return false;
-    }
-
-    let anonymous = report.and_then(|report| report.unnamed_volumes.as_ref());
-    let keeps_volumes =
-        anonymous.is_some_and(|volumes| volumes.values().any(|name| !name.is_empty()));
-    // The arguments select the policy's wait for a task without data, which the cluster's default does not affect.
-    let grace_period = OnNodeLoss::effective(&spec.labels, true).timeout(false);
-    is_stateless(template, report) && !keeps_volumes && grace_period == Some(Duration::ZERO)
+/// Returns whether a task is moved off an unfit node. It is not if its service would wait for a lost one.
+pub fn is_movable(spec: &ServiceSpec, class: DataClass) -> bool {
+    let is_global = matches!(spec.mode.kind(), ModeKind::Global | ModeKind::GlobalJob);
+    let grace_period = OnNodeLoss::effective(&spec.labels, true).timeout(class);
+    !is_global && class.moves_on(Event::Unfit) && grace_period == Some(Duration::ZERO)
 }
 
 #[cfg(test)]

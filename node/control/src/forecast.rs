@@ -9,6 +9,7 @@ use std::time::Duration;
 use shoal_protocol::docker_api::{LossReason, NodeLoss, ServiceLoss};
 use shoal_protocol::lease::VoterSet;
 use shoal_protocol::record::SlotName;
+use shoal_protocol::spec::data_class::{DataClass, Event};
 use shoal_protocol::spec::{OnNodeLoss, ServiceSpec};
 use shoal_protocol::value::{Slot, SlotTask};
 use shoal_protocol::{Level, NodeId, Now, ServiceId, TaskId, TaskState};
@@ -264,16 +265,15 @@ impl<'a> Loss<'a> {
             let next = slot
                 .and_then(|slot| slot.current().next())
                 .map(|task| task.node);
-            let has_data = store
-                .report(self.lost, task)
-                .is_some_and(|report| report.keeps_data);
+            let class = self.class_of(service.id, name, task).unwrap_or_default();
+            let has_data = !class.moves_on(Event::NodeLoss);
 
             fates.push(match next {
                 // The planner has left the task on the lost node.
                 Some(Some(node)) if node == self.lost => self.wait(service, has_data, cluster),
                 Some(Some(node)) => Fate::Moves {
                     node,
-                    leaves_data: has_data || self.leaves_image_volumes(service, name),
+                    leaves_data: has_data || class == DataClass::EmptyImageVolume,
                     is_provisional: false,
                 },
                 // No task was placed. If the scheduler would find a node, the task is assumed to be held back for its
@@ -290,10 +290,13 @@ impl<'a> Loss<'a> {
         fates
     }
 
-    /// Returns true if a slot keeps volumes for its image. A task does not wait for those, so it starts without them.
-    fn leaves_image_volumes(&self, service: Affected<'_>, slot: SlotName) -> bool {
-        let volumes = data::image_volumes(&self.scene.store, (service.id, service.spec));
-        slot == data::FIRST_SLOT && !volumes.is_empty()
+    fn class_of(&self, service: ServiceId, name: SlotName, id: TaskId) -> Option<DataClass> {
+        let store = &self.scene.store;
+        let task = store
+            .slot(service, name)?
+            .current()
+            .find(|task| task.id == id)?;
+        Some(data::class::of_task(store, service, name, task))
     }
 
     /// Returns the fate of a task whose node the planner waits for. The standby copy of its volume may be promoted.
@@ -416,7 +419,8 @@ impl<'a> Loss<'a> {
             OnNodeLoss::effective(&original.spec.labels, self.scene.store.waits_for_data());
         // A task that would wait for its node even with a quorum is reported as waiting, as more managers would not
         // help it.
-        let waits = !matches!(policy, OnNodeLoss::Promote(_)) && policy.timeout(true).is_none();
+        let waits =
+            !matches!(policy, OnNodeLoss::Promote(_)) && policy.timeout(DataClass::Local).is_none();
 
         match excluded {
             Excluded::Policy => Fate::Waits {

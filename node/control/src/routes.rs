@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::node_loss::OnNodeLoss;
 use shoal_protocol::spec::{
     NodeNetwork, PortConfig, PortSettings, PublishMode, PublishedPort, Transport,
@@ -15,6 +16,7 @@ use shoal_protocol::spec::{
 use shoal_protocol::value::{Slot, SlotTask, TaskReport};
 use shoal_protocol::{NodeId, ServiceId, TaskId, TaskState};
 
+use crate::data::class;
 use crate::store::Store;
 use crate::view::Health;
 
@@ -108,7 +110,7 @@ fn add_routes(
     let on_loss = OnNodeLoss::effective(labels, false); // the cluster's rule only makes a long wait longer
     let expects_backends = store
         .slots(service)
-        .any(|(_, slot)| expects_backend(slot, on_loss, store, health));
+        .any(|(name, slot)| expects_backend((service, name), slot, on_loss, store, health));
     let mut routes = RouteTable::new();
     for port in &ports {
         let published = port.published();
@@ -167,6 +169,7 @@ fn add_backends(
 
 /// Returns whether a slot is about to have a task that serves.
 pub(crate) fn expects_backend(
+    key: (ServiceId, SlotName),
     slot: &Slot,
     on_loss: OnNodeLoss,
     store: &Store,
@@ -175,7 +178,7 @@ pub(crate) fn expects_backend(
     if slot.current().next().is_some() {
         return slot
             .current()
-            .any(|task| starts_soon(task, on_loss, store, health));
+            .any(|task| starts_soon(key, task, on_loss, store, health));
     }
 
     // The next task is placed once the last one has exited, unless that exited by itself and should not be restarted.
@@ -186,6 +189,7 @@ pub(crate) fn expects_backend(
 
 /// Reports whether a task is starting, or is about to be replaced because its node is gone.
 fn starts_soon(
+    (service, name): (ServiceId, SlotName),
     task: &SlotTask,
     on_loss: OnNodeLoss,
     store: &Store,
@@ -197,8 +201,7 @@ fn starts_soon(
     match health(node) {
         // The task is started elsewhere at once, unless its node has a grace period, which may be long.
         Health::Failed | Health::Left => {
-            let is_stateful = report.is_some_and(|report| report.keeps_data);
-            on_loss.timeout(is_stateful) == Some(Duration::ZERO)
+            on_loss.timeout(class::of_task(store, service, name, task)) == Some(Duration::ZERO)
         }
         Health::Unknown
         | Health::Alive
@@ -321,7 +324,13 @@ mod tests {
         ] {
             let slot = Slot::new(vec![task]);
             assert_eq!(
-                expects_backend(&slot, OnNodeLoss::Wait, &Store::new(), &|_| Health::Alive),
+                expects_backend(
+                    (ServiceId(1), SlotName::Replica(1)),
+                    &slot,
+                    OnNodeLoss::Wait,
+                    &Store::new(),
+                    &|_| Health::Alive
+                ),
                 want,
                 "{name}"
             );
@@ -331,7 +340,13 @@ mod tests {
             (OnNodeLoss::Reschedule(None), true),
             (OnNodeLoss::Wait, false),
         ] {
-            let is_awaited = expects_backend(&slot, policy, &Store::new(), &|_| Health::Failed);
+            let is_awaited = expects_backend(
+                (ServiceId(1), SlotName::Replica(1)),
+                &slot,
+                policy,
+                &Store::new(),
+                &|_| Health::Failed,
+            );
             assert_eq!(
                 is_awaited, want,
                 "another node takes over, or nobody for long: {policy:?}"

@@ -89,6 +89,8 @@ pub struct Node {
     /// Named volumes on the node, each with the node for which it is being copied, if any: another one to which it
     /// moves, or this one for a backup. The copy waits for the volume's tasks to stop.
     pub volumes: BTreeMap<String, Option<NodeId>>,
+    /// See [`NodeStatus::nonempty_image_volumes`].
+    pub nonempty_image_volumes: BTreeSet<String>,
     /// Resources that tasks use on the node.
     pub usage: Usage,
 }
@@ -120,6 +122,7 @@ impl Node {
             has_journald: status.has_engine()
                 || Level::from_version(&status.version) >= Some(Level::JOURNALD),
             volumes: status.volumes.clone(),
+            nonempty_image_volumes: status.nonempty_image_volumes.clone(),
             unfit: status.impairment.as_ref().map(|impairment| impairment.kind),
             ..node
         }
@@ -160,6 +163,7 @@ impl Default for Node {
             has_terminals: true,
             has_journald: true,
             volumes: BTreeMap::new(),
+            nonempty_image_volumes: BTreeSet::new(),
             usage: Usage::default(),
         }
     }

@@ -288,13 +288,16 @@ impl Member {
             reports,
             checks,
             oversized,
+            mut nonempty_image_volumes,
         } = self.standby.borrow_and_update().clone();
+        nonempty_image_volumes.retain(|name| volumes.contains_key(name));
 
         self.update_status(|status| {
             status.volumes = volumes;
             status.standby = reports;
             status.volume_checks = checks;
             status.oversized_copies = oversized;
+            status.nonempty_image_volumes = nonempty_image_volumes;
         });
     }
 

@@ -20,6 +20,7 @@ use self::error::Context;
 pub use self::error::VolumeError;
 pub use self::marker::copy_name;
 
+mod contents;
 mod delta;
 mod error;
 mod marker;

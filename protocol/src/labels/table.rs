@@ -94,7 +94,7 @@ pub const UPDATE_START_TIMEOUT: Label = service(
 pub const IMPLIED_ORDER: Label = internal(
     "shoal.stack.implied-order",
     Place::Service,
-    "its file does not ask for `start-first`, so a task is stopped first if its successor does not fit",
+    "its file does not ask for `start-first`, so a task is stopped first if its successor does not fit; `only` if it asks for the guard",
 );
 
 /// See [`crate::spec::standby`].

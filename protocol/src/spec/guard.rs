@@ -3,14 +3,19 @@
 
 use std::time::Duration;
 
+use super::data_class::{Event, Outcome};
 use super::{FailureAction, ServiceSpec, SpecError};
 use crate::labels::table;
 
 /// Label whose value is [`GUARDED`] or [`SWARM`], the default.
 pub const UPDATE: &str = table::UPDATE.name;
 
-/// Label that marks the order `start-first` as a default rather than the user's choice.
+/// Label that marks the order `start-first` as a default rather than the user's choice. Its value is
+/// [`ORDER_ONLY`], or `true` if the guard may be a default too.
 pub const IMPLIED_ORDER: &str = table::IMPLIED_ORDER.name;
+
+/// Value of [`IMPLIED_ORDER`]: the user has asked for the guard.
+pub const ORDER_ONLY: &str = "only";
 
 /// Label for [`Guard::start_timeout`].
 pub const START_TIMEOUT: &str = table::UPDATE_START_TIMEOUT.name;
@@ -59,6 +64,17 @@ impl ServiceSpec {
             canary_period: self.chosen_monitor().unwrap_or(CANARY_PERIOD_DEFAULT),
             may_stop_first: self.labels.contains_key(IMPLIED_ORDER),
         })
+    }
+
+    /// Returns true if a client guards the updates of such a service by default, provided that it has a route.
+    pub fn suits_default_guard(&self) -> bool {
+        self.declared_class().on(Event::Update) == Outcome::Overlap
+    }
+
+    /// Returns true if the guard is a client's default, which lapses if the image turns out to keep data.
+    pub fn has_default_guard(&self) -> bool {
+        let implied = self.labels.get(IMPLIED_ORDER);
+        implied.is_some_and(|value| value != ORDER_ONLY) && self.suits_default_guard()
     }
 
     /// Returns the monitor period of updates if the user has set one.

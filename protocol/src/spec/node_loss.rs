@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use super::data_class::{DataClass, Event, Outcome};
 use super::{ServiceSpec, SpecError};
 use crate::labels::table;
 
@@ -30,6 +31,9 @@ pub const PROMOTE: &str = "promote";
 /// or a daemon needs to restart, shorter than a machine needs to reboot.
 pub const TIMEOUT_WITH_DATA: Duration = Duration::from_secs(30);
 
+/// Default grace period for the failed node of a task with files in a volume of its image. It outlasts a reboot.
+pub const TIMEOUT_WITH_IMAGE_DATA: Duration = Duration::from_secs(120);
+
 /// A service's policy for tasks whose node failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OnNodeLoss {
@@ -38,7 +42,7 @@ pub enum OnNodeLoss {
     Reschedule(Option<Duration>),
     /// Wait for the node.
     Wait,
-    /// Wait for the node if they have data there, else start them on other nodes at once.
+    /// Do what [`DataClass::on`] says for their class.
     WaitForData,
     /// Promote the standby copy of their volumes after this time. They wait until that has happened.
     Promote(Duration),
@@ -69,13 +73,17 @@ impl OnNodeLoss {
     }
 
     /// Returns the time to wait for a task's node; `None` means without limit.
-    pub fn timeout(self, keeps_data: bool) -> Option<Duration> {
+    pub fn timeout(self, class: DataClass) -> Option<Duration> {
+        let default = class.on(Event::NodeLoss);
         match self {
             Self::Reschedule(Some(timeout)) => Some(timeout),
-            Self::Reschedule(None) if keeps_data => Some(TIMEOUT_WITH_DATA),
-            Self::WaitForData if keeps_data => None,
-            Self::Reschedule(None) | Self::WaitForData => Some(Duration::ZERO),
             Self::Wait | Self::Promote(_) => None,
+            Self::Reschedule(None) | Self::WaitForData if default == Outcome::Move => {
+                Some(Duration::ZERO)
+            }
+            Self::Reschedule(None) => Some(TIMEOUT_WITH_DATA),
+            Self::WaitForData if default == Outcome::Wait => Some(TIMEOUT_WITH_IMAGE_DATA),
+            Self::WaitForData => None,
         }
     }
 }
@@ -136,7 +144,12 @@ mod tests {
                 (got, want) => panic!("{labels:?}: {got:?} instead of {want:?}"),
             }
         }
-        let timeout = |policy: OnNodeLoss| (policy.timeout(false), policy.timeout(true));
+        let timeout = |policy: OnNodeLoss| {
+            (
+                policy.timeout(DataClass::Stateless),
+                policy.timeout(DataClass::Local),
+            )
+        };
         assert_eq!(
             timeout(OnNodeLoss::Reschedule(None)),
             (Some(secs(0)), Some(secs(30)))

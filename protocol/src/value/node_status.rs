@@ -75,6 +75,8 @@ pub struct NodeStatus {
     /// This ingress node's verdicts on the new tasks of guarded updates, at most [`VERDICTS_MAX`]. Empty below
     /// [`crate::Level::GUARDED_UPDATES`].
     pub verdicts: BTreeMap<TaskId, Verdict>,
+    /// Those of `volumes` that are kept for an image and hold a file. Empty below [`crate::Level::IMAGE_DATA`].
+    pub nonempty_image_volumes: BTreeSet<String>,
 }
 
 /// An ingress node's verdict on a new task. Of two that differ, the greater wins.
@@ -152,6 +154,7 @@ impl NodeStatus {
     /// Returns the number of trailing fields that are zero. Each encodes to one byte.
     pub(super) fn trailing_zero_fields(&self) -> usize {
         let unset = [
+            self.nonempty_image_volumes.is_empty(),
             self.verdicts.is_empty(),
             self.impairment.is_none(),
             self.oversized_copies.is_empty(),

@@ -9,6 +9,7 @@ use rand::RngExt;
 use shoal_control::core::Event;
 use shoal_control::task::ContainerPlan;
 use shoal_control::volumes::plan::{Inventory, Plan, Replication, Step};
+use shoal_protocol::spec::image_volumes::keeper;
 use shoal_protocol::value::NodeStatus;
 use shoal_protocol::volume::{
     Identity, Recall, SET_ASIDE_INFIX, StandbyCopy, VolumeChecks, VolumeReports,
@@ -76,6 +77,10 @@ impl Storage {
             volume_checks.entry(name.clone()).or_default().fence = Some(*fence);
         }
 
+        let nonempty = self
+            .volumes
+            .iter()
+            .filter(|(name, volume)| keeper(name).is_some() && !volume.rows.is_empty());
         let departed = self.departed.iter();
         let departed = departed.map(|(name, (_, to))| (name.clone(), Some(*to)));
         NodeStatus {
@@ -87,6 +92,7 @@ impl Storage {
                 .collect(),
             standby,
             volume_checks,
+            nonempty_image_volumes: nonempty.map(|(name, _)| name.clone()).collect(),
             ..status
         }
     }

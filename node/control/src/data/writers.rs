@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use shoal_protocol::TaskState;
 use shoal_protocol::labels::table;
 use shoal_protocol::spec::data::{DataMount, Storage, replaced};
-use shoal_protocol::spec::guard::IMPLIED_ORDER;
+use shoal_protocol::spec::data_class::{DataClass, Event, Observed, Outcome};
 use shoal_protocol::spec::node_loss::{ON_NODE_LOSS, WAIT};
 use shoal_protocol::spec::volume_sharing::{SHARED, VOLUMES};
 use shoal_protocol::spec::{ServiceSpec, UpdateOrder};
@@ -17,15 +17,6 @@ use super::{Service, image_volumes, keeps_data};
 use crate::scheduler::{Node, Request};
 use crate::store::Store;
 use crate::task::plan;
-
-/// What the nodes have reported of the tasks of a service.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct Observed {
-    /// See [`shoal_protocol::value::TaskReport::keeps_data`].
-    pub keeps_data: bool,
-    /// True if a volume is kept for the service's image.
-    pub has_image_volumes: bool,
-}
 
 /// Returns true if a service's labels declare that its host paths are on storage that several nodes mount.
 pub fn has_shared_storage(labels: &BTreeMap<String, String>) -> bool {
@@ -44,6 +35,12 @@ pub fn holds_data(mount: &DataMount, labels: &BTreeMap<String, String>, keeps_da
 
 /// Returns true if a task has to exit before the next task of its slot starts, regardless of the update order.
 pub fn needs_stop_first(spec: &ServiceSpec, observed: Observed) -> bool {
+    let class = DataClass::of(&spec.task_template.container_spec, observed);
+    if class.on(Event::Update) == Outcome::Overlap {
+        return false;
+    }
+
+    // The user may have allowed several writers.
     let sharing = spec.sharing();
     let has_exclusive_mount = spec.data_mounts().any(|mount| {
         holds_data(&mount, &spec.labels, observed.keeps_data)
@@ -85,13 +82,14 @@ pub fn overridden_order(store: &Store, service: Service<'_>) -> Option<String> {
     let observed = Observed {
         keeps_data: keeps_data(store, id),
         has_image_volumes: !image_volumes(store, service).is_empty(),
+        ..Observed::default()
     };
     if !needs_stop_first(spec, observed) {
         return None;
     }
 
     let name = &spec.name;
-    if spec.labels.contains_key(IMPLIED_ORDER) && observed.has_image_volumes {
+    if spec.has_default_guard() {
         return Some(format!(
             "{name} is updated stop-first and without a guard, because it keeps a volume of its image; if that volume \
              holds no data, set the label {}=discard",

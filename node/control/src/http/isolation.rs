@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use shoal_protocol::spec::ServiceSpec;
+use shoal_protocol::spec::data_class::DataClass;
 use shoal_protocol::{NodeId, ServiceId};
 
 use crate::provisional::placement;
@@ -71,7 +72,7 @@ fn is_lost_database(
 ) -> bool {
     // A slot gets a home once its task reports that it keeps data, which the spec alone may not show.
     let has_home = store.slots(id).any(|(_, slot)| slot.home.is_some());
-    if spec.mode.is_job() || !has_home && spec.data_mounts().next().is_none() {
+    if spec.mode.is_job() || !has_home && spec.declared_class() == DataClass::Stateless {
         return false;
     }
 

@@ -259,7 +259,7 @@ fn upstream(
     let mut last_resort = BTreeMap::new();
 
     for (number, slot) in store.slots(id) {
-        let mut is_expected = expects_backend(slot, on_loss, store, health);
+        let mut is_expected = expects_backend((id, number), slot, on_loss, store, health);
         for task in &slot.tasks {
             if task.desired != TaskState::Running {
                 continue;

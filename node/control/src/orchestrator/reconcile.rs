@@ -100,9 +100,13 @@ impl<'a, 'w> Reconciler<'a, 'w> {
             policy.order = UpdateOrder::StopFirst;
         }
 
-        // The guard is a default for stateless services. It must not stop a process that is slow to migrate its data.
-        let guard = desired.spec.guard();
-        let guard = guard.filter(|guard| input.guards && !(has_one_writer && guard.may_stop_first));
+        // A guard that nobody asked for must not stop a process that is slow to migrate its data.
+        let has_lapsed = has_one_writer && desired.spec.has_default_guard();
+        let guard = if input.guards && !has_lapsed {
+            desired.spec.guard()
+        } else {
+            None
+        };
 
         Self {
             input,

@@ -93,6 +93,8 @@ impl Stored<'_> {
                 .map(|task| self.store.with_template(self.service, task))
                 .collect(),
             home: slot.home,
+            reasons: slot.reasons.clone(),
+            passed: slot.passed,
         }
     }
 }

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use shoal_protocol::spec::data_class::DataClass;
 use shoal_protocol::spec::{OnNodeLoss, ServiceSpec};
 use shoal_protocol::{NodeId, ServiceId};
 
@@ -83,6 +84,6 @@ fn shares_volume(spec: &ServiceSpec, other: &ServiceSpec) -> bool {
 /// Returns true if a service waits for a lost node without a timeout.
 fn waits_indefinitely(spec: &ServiceSpec, store: &Store) -> bool {
     OnNodeLoss::effective(&spec.labels, store.waits_for_data())
-        .timeout(true)
+        .timeout(DataClass::Local)
         .is_none()
 }

@@ -4,12 +4,13 @@
 use std::time::Duration;
 
 use shoal_protocol::record::SlotName;
-use shoal_protocol::spec::image_volumes::Owner;
+use shoal_protocol::spec::data_class::{DataClass, Event, Observed};
 use shoal_protocol::spec::templates::volume_names;
 use shoal_protocol::spec::{OnNodeLoss, ServiceSpec, TaskTemplate, UpdateOrder, validate};
 use shoal_protocol::value::{Slot, SlotTask};
 use shoal_protocol::{NodeId, ServiceId, TaskId};
 
+use crate::data::class;
 use crate::http::declared::routes_of;
 use crate::orchestrator::task_context;
 use crate::scheduler::Node;
@@ -79,13 +80,13 @@ impl<'a> Original<'a> {
         if matches!(self.name, SlotName::Node(_)) {
             return Err(Excluded::Global);
         }
-        if self.writes_data() || self.has_image_volumes() {
+        if !self.class().moves_on(Event::QuorumLoss) || self.reads_recorded_volume() {
             return Err(Excluded::Data);
         }
 
         // The task is stateless here, so the cluster's default for stateful tasks makes no difference.
         OnNodeLoss::effective(&self.spec.labels, true)
-            .timeout(false)
+            .timeout(DataClass::Stateless)
             .ok_or(Excluded::Policy)
     }
 
@@ -125,27 +126,28 @@ impl<'a> Original<'a> {
         }
 
         // Unless the cluster would wait for this node, a majority elsewhere may have started a second writer.
-        let is_waited_for = !matches!(policy, OnNodeLoss::Promote(_))
-            && policy.timeout(self.keeps_data()).is_none();
+        let class = self.class();
+        let is_waited_for =
+            !matches!(policy, OnNodeLoss::Promote(_)) && policy.timeout(class).is_none();
         // An operator may have promoted the copy, or given shared storage to another node.
-        let may_be_taken_over = self.spec.standby().is_some() || !self.keeps_data();
+        let may_be_taken_over = self.spec.standby().is_some() || class != DataClass::Local;
         is_waited_for && !(is_after_boot && may_be_taken_over)
     }
 
-    /// Returns whether the task writes to something that outlives it, on its node or on a server.
+    /// Returns whether the task mounts data that a second instance could reach too, on its node or on a server.
     pub fn writes_data(&self) -> bool {
-        self.keeps_data()
-            || self.template.container_spec.data_mounts().next().is_some()
+        let declared = DataClass::of(&self.template.container_spec, Observed::default());
+        declared == DataClass::Shared
+            || self.class() == DataClass::Local
             || self.reads_recorded_volume()
     }
 
-    /// Returns whether the task is known to have written to the disks of its node.
-    fn keeps_data(&self) -> bool {
-        self.slot.home == Some(self.node)
-            || self
-                .store
-                .report(self.node, self.task.id)
-                .is_some_and(|report| report.keeps_data)
+    fn class(&self) -> DataClass {
+        // After a boot, the task has no report that would show its data.
+        if self.slot.home == Some(self.node) {
+            return DataClass::Local;
+        }
+        class::of_task(self.store, self.service, self.name, self.task)
     }
 
     /// Returns whether the task mounts another service's volume, or a copy of one. Elsewhere it would find no data.
@@ -154,13 +156,6 @@ impl<'a> Original<'a> {
             mount.copy_of().is_some()
                 || (mount.is_local_volume() && self.store.volume(&mount.source).is_some())
         })
-    }
-
-    fn has_image_volumes(&self) -> bool {
-        let owner = Owner::of(self.service, &self.spec.name, &self.spec.labels);
-        let status = self.store.node_status(self.node);
-        let mut volumes = status.into_iter().flat_map(|status| status.volumes.keys());
-        volumes.any(|volume| owner.has(volume))
     }
 
     /// Returns whether the node has the primary of each of the task's volumes, and none of them is being copied.

@@ -7,12 +7,14 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_protocol::record::SlotName;
+use shoal_protocol::spec::data_class::Event;
 use shoal_protocol::spec::mount::MountKind;
 use shoal_protocol::spec::node_loss::NODE;
 use shoal_protocol::spec::{Availability, GenericResources, ModeKind, ServiceSpec};
-use shoal_protocol::value::{ServiceObject, SlotTask, TaskMove, TaskReport, UpdateState};
+use shoal_protocol::value::{ServiceObject, SlotTask, TaskMove, UpdateState};
 use shoal_protocol::{NodeId, ServiceId, TaskState};
 
+use crate::data::class;
 use crate::scheduler::{self, Cluster, Request, TaskResources};
 use crate::store::Store;
 
@@ -73,6 +75,7 @@ fn movable_replicas<'a>(
     let ModeKind::Replicated { replicas: wanted } = spec.mode.kind() else {
         return Err(Immovable::NotReplicated);
     };
+    // Even a volume that is only read may be missing on another node.
     let mounts = &spec.task_template.container_spec.mounts;
     if mounts.iter().any(|mount| mount.kind == MountKind::Volume) {
         return Err(Immovable::Stateful);
@@ -87,9 +90,8 @@ fn movable_replicas<'a>(
     let mut replicas = Replicas::new();
     for (name, slot) in store.slots(service) {
         for task in slot.current() {
-            let (node, report) =
-                running_on(task, store, cluster).ok_or_else(|| not_running(spec))?;
-            if report.keeps_data {
+            let node = running_on(task, store, cluster).ok_or_else(|| not_running(spec))?;
+            if !class::of_task(store, service, name, task).moves_on(Event::Rebalance) {
                 return Err(Immovable::Stateful);
             }
             replicas.entry(node).or_default().push((name, task));
@@ -103,16 +105,12 @@ fn movable_replicas<'a>(
     Ok(replicas)
 }
 
-/// Returns the node of a task and its report, if the node is ready and the task runs.
-fn running_on<'a>(
-    task: &SlotTask,
-    store: &'a Store,
-    cluster: &Cluster,
-) -> Option<(NodeId, &'a TaskReport)> {
+/// Returns the node of a task, if the node is ready and the task runs.
+fn running_on(task: &SlotTask, store: &Store, cluster: &Cluster) -> Option<NodeId> {
     let node = task.node?;
     let is_ready = cluster.nodes.get(&node)?.ready;
     let report = store.report(node, task.id)?;
-    (is_ready && report.state == TaskState::Running).then_some((node, report))
+    (is_ready && report.state == TaskState::Running).then_some(node)
 }
 
 fn not_running(spec: &ServiceSpec) -> Immovable {

@@ -15,6 +15,7 @@ use super::{
     Facts, Group, copy_on, holders, primary_loss, primary_name, readiness, report, users,
     volume_names,
 };
+use crate::data::abandoned_volumes;
 use crate::data::usage::Usage;
 use crate::findings::{EVENT, Findings, Problem, one_line};
 use crate::store::Store;
@@ -48,6 +49,8 @@ pub fn check(facts: Facts<'_>, now: WallTime, findings: &mut Findings) -> Vec<St
 
     let promotions = recent_promotions(store, now).map(|event| event.message);
     findings.notes.extend(promotions.take(LISTED_MAX));
+    let abandoned = abandoned_volumes(store).into_iter().take(LISTED_MAX);
+    findings.notes.extend(abandoned.map(|event| event.message));
     findings.notes.extend(set_aside_note(store));
     findings.notes.extend(left_over_note(store));
     findings.notes.extend(single_copy_notes(store));

@@ -53,6 +53,8 @@ pub struct Plan {
 /// The contents of a node's disk, by volume name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Inventory {
+    /// The volumes that are kept for an image and hold a file.
+    pub nonempty_image_volumes: BTreeSet<String>,
     /// The volumes, each with its identity if it has one.
     pub volumes: BTreeMap<String, Option<Identity>>,
     /// The standby copies; `None` for one whose first replication cycle has not finished.

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use shoal_protocol::spec::data_class::DataClass;
 use shoal_protocol::spec::image_volumes::keeper;
 use shoal_protocol::spec::{OnNodeLoss, ServiceSpec};
 use shoal_protocol::volume::VolumeRecord;
@@ -61,7 +62,7 @@ fn writes(spec: &ServiceSpec, name: &str) -> bool {
 /// Returns true if a user has allowed a service to start without its data when the data's node is lost.
 fn accepts_loss(store: &Store, spec: &ServiceSpec) -> bool {
     let policy = OnNodeLoss::effective(&spec.labels, store.waits_for_data());
-    spec.standby().is_none() && policy.timeout(true).is_some()
+    spec.standby().is_none() && policy.timeout(DataClass::Local).is_some()
 }
 
 /// Returns the records that bind a service.

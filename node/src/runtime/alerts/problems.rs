@@ -12,6 +12,7 @@ use shoal_api::snapshot::status::QUORUM;
 use shoal_api::{ProxyBackend, SnapshotBackend, SnapshotQuery, SystemBackend};
 use shoal_control::alerts::{LocalProblems, crash_loops, naming_node};
 use shoal_control::core::Control;
+use shoal_control::data::abandoned_volumes;
 use shoal_control::findings::{LOCAL, Problem};
 use shoal_control::volumes::health::recent_promotions;
 use shoal_protocol::status::UnderReplicatedService;
@@ -117,6 +118,7 @@ fn of_service(
 /// Returns the problems that a single snapshot of the cluster may miss.
 fn of_history(control: &Control, now: Now) -> Vec<Problem> {
     let mut problems: Vec<Problem> = crash_loops(control.store(), now.wall).collect();
+    problems.extend(abandoned_volumes(control.store()));
     problems.extend(recent_promotions(control.store(), now.wall));
 
     if control.diverged_for(now.time) >= DIVERGENCE_MIN {

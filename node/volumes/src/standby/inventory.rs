@@ -8,6 +8,7 @@ use shoal_containers::driver::volumes::VolumeInfo;
 use shoal_control::task::lifecycle::ellipsize;
 use shoal_control::volumes::plan::{Inventory, Step};
 use shoal_protocol::NodeId;
+use shoal_protocol::spec::image_volumes::keeper;
 use shoal_protocol::spec::mount::COPY_SUFFIX;
 use shoal_protocol::volume::{
     ERROR_BYTES_MAX, STANDBY_VOLUMES_MAX, StandbyCopy, VolumeCheck, VolumeChecks, VolumeReport,
@@ -17,7 +18,7 @@ use shoal_protocol::volume::{
 use super::{Findings, Standby, journal, promotion};
 use crate::error::VolumeError;
 use crate::marker::{self, original_of};
-use crate::{blocking, space};
+use crate::{blocking, contents, space};
 
 /// Maximum number of volumes whose identity or copy a node reports.
 const REPORTS_MAX: usize = STANDBY_VOLUMES_MAX * 3 / 2;
@@ -25,13 +26,15 @@ const REPORTS_MAX: usize = STANDBY_VOLUMES_MAX * 3 / 2;
 /// Maximum length of a reason in a [`VolumeCheck`], in bytes.
 const REASON_BYTES_MAX: usize = 240;
 
-/// The parts of a node's status that are about standby copies.
+/// The parts of a node's status that are about the contents of its volumes and standby copies.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Reported {
     pub reports: VolumeReports,
     pub checks: VolumeChecks,
     /// See [`shoal_protocol::value::NodeStatus::oversized_copies`].
     pub oversized: BTreeSet<String>,
+    /// See [`shoal_protocol::value::NodeStatus::nonempty_image_volumes`].
+    pub nonempty_image_volumes: BTreeSet<String>,
 }
 
 impl Standby {
@@ -126,6 +129,9 @@ impl Reader {
             journal::recover(copy, committed)?;
         }
         if let Some(volume) = directories.volume {
+            if keeper(name).is_some() && contents::has_files(volume) {
+                inventory.nonempty_image_volumes.insert(name.to_owned());
+            }
             promotion::complete(volume, directories.copy)?;
             inventory
                 .volumes
@@ -222,6 +228,7 @@ impl Findings {
             .filter(|(_, check)| *check != VolumeCheck::default())
             .collect();
         Reported {
+            nonempty_image_volumes: inventory.nonempty_image_volumes.clone(),
             checks,
             reports: reports.into_iter().collect(),
             oversized: self

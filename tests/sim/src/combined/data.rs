@@ -7,13 +7,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use shoal_control::core::volumes::with_facts;
+use shoal_control::data::abandoned_volumes;
 use shoal_control::volumes::health;
 use shoal_control::volumes::promotion::{self, Request};
 use shoal_protocol::Time;
+use shoal_protocol::lease::LeaseId;
 use shoal_protocol::write::Write;
 
 use super::stack::{Service, VOLUME};
-use crate::host::Host;
 use crate::{Invariant, Sim, Situation, trace};
 
 /// Time that it takes to copy a volume to its standby.
@@ -30,7 +31,7 @@ type ProcessId = (usize, usize);
 pub(super) struct Databases {
     last_row: u64,
     by_volume: BTreeMap<String, Database>,
-    /// The keys of all events that any node would have sent to the webhook.
+    /// The keys of the events that were sent to the webhook, and still apply.
     alerts: BTreeSet<String>,
     restore: Option<Restore>,
     /// The only row of the backup that was last reported as restored.
@@ -196,17 +197,22 @@ impl Databases {
         }
     }
 
+    /// Counts the events that the holder of the catalog lease would send to the webhook.
     fn collect_alerts(&mut self, sim: &Sim) {
-        for control in sim.hosts.iter().filter_map(Host::control) {
-            for event in health::recent_promotions(control.store(), sim.now().wall) {
-                if !self.alerts.insert(event.key.clone()) {
-                    continue;
-                }
-                for (volume, database) in &mut self.by_volume {
-                    database.alerts += usize::from(event.key.split('/').any(|part| part == volume));
-                }
+        let Some(holder) = sim.holder_of(LeaseId::CATALOG) else {
+            return;
+        };
+        let store = sim.hosts[holder].store();
+        let events =
+            health::recent_promotions(store, sim.now().wall).chain(abandoned_volumes(store));
+        let firing: BTreeSet<String> = events.map(|event| event.key).collect();
+
+        for key in firing.difference(&self.alerts) {
+            for (volume, database) in &mut self.by_volume {
+                database.alerts += usize::from(key.split('/').any(|part| part == volume));
             }
         }
+        self.alerts = firing;
     }
 
     /// Names a restore that has no result.

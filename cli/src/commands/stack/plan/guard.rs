@@ -8,7 +8,7 @@ use shoal_compose::StackService;
 use shoal_protocol::Level;
 use shoal_protocol::docker_api::Service;
 use shoal_protocol::http::labels;
-use shoal_protocol::spec::guard::{GUARDED, IMPLIED_ORDER, SWARM, UPDATE};
+use shoal_protocol::spec::guard::{GUARDED, IMPLIED_ORDER, ORDER_ONLY, SWARM, UPDATE};
 use shoal_protocol::spec::{FailureAction, ServiceSpec, UpdateConfig, UpdateOrder};
 
 use super::diff::Change;
@@ -28,9 +28,12 @@ pub(super) fn apply(
     let is_site = labels::of_routes(&spec.labels).next().is_some()
         && !spec.mode.is_job()
         && !service.is_one_shot;
-    if is_site && !spec.labels.contains_key(UPDATE) && cluster.has_level(Level::GUARDED_UPDATES) {
-        if let Some(mount) = spec.data_mounts().next() {
-            if running.is_none_or(ServiceSpec::is_guarded) {
+    let is_explicit = spec.labels.contains_key(UPDATE);
+    if is_site && !is_explicit && cluster.has_level(Level::GUARDED_UPDATES) {
+        if !spec.suits_default_guard() {
+            if running.is_none_or(ServiceSpec::is_guarded)
+                && let Some(mount) = spec.data_mounts().next()
+            {
                 plan.notes.push(format!(
                     "{} writes to {}, so its updates are not guarded; mount that with ':ro', or {}",
                     spec.name,
@@ -47,7 +50,7 @@ pub(super) fn apply(
             Some(running) if running.labels.contains_key(UPDATE) => {
                 Some(running.labels[UPDATE].as_str())
             }
-            Some(running) if running.data_mounts().next().is_none() => None,
+            Some(running) if running.suits_default_guard() => None,
             Some(_) | None => Some(GUARDED),
         };
         let Some(value) = inherited else { return true };
@@ -58,13 +61,13 @@ pub(super) fn apply(
     }
 
     if service.spec.is_guarded() {
-        fill_defaults(service);
+        fill_defaults(service, is_explicit);
     }
     false
 }
 
 /// Sets what a guarded update needs, where the file is silent: the new task starts first, and a failure is rolled back.
-fn fill_defaults(service: &mut StackService) {
+fn fill_defaults(service: &mut StackService, is_guard_explicit: bool) {
     let spec = &mut service.spec;
     let one_at_a_time = UpdateConfig {
         parallelism: 1,
@@ -78,8 +81,13 @@ fn fill_defaults(service: &mut StackService) {
     // In the host's network, the new task would compete with the old one for its ports.
     if !service.explicit.order && !service.has_host_network {
         update.order = UpdateOrder::StartFirst;
+        let implied = if is_guard_explicit {
+            ORDER_ONLY
+        } else {
+            "true"
+        };
         spec.labels
-            .insert(IMPLIED_ORDER.to_owned(), true.to_string());
+            .insert(IMPLIED_ORDER.to_owned(), implied.to_owned());
     }
     if !service.explicit.rollback_order {
         spec.rollback_config.get_or_insert(one_at_a_time).order = update.order;

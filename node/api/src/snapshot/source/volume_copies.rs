@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use shoal_control::data::usage::Usage;
+use shoal_protocol::spec::data_class::DataClass;
 use shoal_protocol::spec::image_volumes;
 use shoal_protocol::spec::node_loss::{TIMEOUT_WITH_DATA, has_policy};
 use shoal_protocol::spec::{ModeKind, OnNodeLoss, ServiceSpec};
@@ -200,7 +201,7 @@ impl Source<'_> {
 
 /// Returns true if a service's own policy is to be rescheduled at once, without its data, when its node is lost.
 fn is_cache(spec: &ServiceSpec) -> bool {
-    OnNodeLoss::effective(&spec.labels, true).timeout(true) == Some(Duration::ZERO)
+    OnNodeLoss::effective(&spec.labels, true).timeout(DataClass::Local) == Some(Duration::ZERO)
 }
 
 /// Returns true for a replicated service that has neither a policy for lost nodes nor a standby.

@@ -1,10 +1,10 @@
 //! Counts the tasks that a machine still has to hand over to other nodes while it shuts down.
 
 use shoal_protocol::record::SlotName;
-use shoal_protocol::spec::validate;
 use shoal_protocol::value::SlotTask;
 use shoal_protocol::{NodeId, ServiceId, TaskState};
 
+use crate::data::class;
 use crate::fitness;
 use crate::store::Store;
 
@@ -43,6 +43,5 @@ fn is_pending(
         return false;
     }
 
-    let template = store.template(service, task).map(validate::read_template);
-    matches!(template, Some(Ok(template)) if fitness::is_movable(spec, &template, report))
+    fitness::is_movable(spec, class::of_task(store, service, name, task))
 }

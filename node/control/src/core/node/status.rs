@@ -81,6 +81,9 @@ impl LocalStatus {
         if level < Level::GUARDED_UPDATES {
             status.verdicts.clear();
         }
+        if level < Level::IMAGE_DATA {
+            status.nonempty_image_volumes.clear();
+        }
 
         if level >= Level::FITNESS {
             status.impairment = self.fitness.impairment().cloned();

@@ -6,12 +6,11 @@
 use std::time::Duration;
 
 use shoal_protocol::TaskState;
+use shoal_protocol::spec::data_class::Event;
 use shoal_protocol::value::{Slot, SlotTask};
 
 use super::Reconciler;
-use crate::fitness;
 use crate::orchestrator::slot::{current_positions, is_held_back, reinstate};
-use crate::orchestrator::template_of;
 
 /// Time for which a node has to be back before its reports count. Until then they may be from before a reboot.
 const REPORTS_TRUSTED_AFTER: Duration = Duration::from_secs(2);
@@ -32,9 +31,7 @@ impl Reconciler<'_, '_> {
             return false;
         }
 
-        let report = (self.input.report)(node, task.id);
-        self.eviction_reason(task).is_none()
-            && template_of(task).is_some_and(|template| fitness::is_stateless(&template, report))
+        self.eviction_reason(task).is_none() && !self.data_class(task).moves_on(Event::FalseAlarm)
     }
 
     /// Cancels the replacement at `position` if it does not serve yet and the original does. Returns whether it did.

@@ -3,19 +3,20 @@
 //! This applies the rule of [`crate::volumes`] to data that has no record: host directories, volumes that are named
 //! after their slot, and the volumes of an image.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::data::Storage;
+use shoal_protocol::spec::data_class::{DataClass, Event, Observed};
 use shoal_protocol::spec::image_volumes::Owner;
 use shoal_protocol::spec::templates::volume_names;
 use shoal_protocol::spec::{ModeKind, Mount, OnNodeLoss};
-use shoal_protocol::value::Slot;
+use shoal_protocol::value::{Slot, SlotTask};
 use shoal_protocol::{NodeId, TaskState};
 
 use super::Reconciler;
-use crate::data::FIRST_SLOT;
-use crate::data::writers::{self, Observed};
+use crate::data::{FIRST_SLOT, class, writers};
 use crate::orchestrator::{Desired, Input, template_of};
 use crate::scheduler::{Cluster, Node};
 
@@ -30,22 +31,57 @@ pub(super) fn needs_stop_first(input: &Input<'_>, desired: &Desired, cluster: &C
     let observed = Observed {
         keeps_data: reports.any(|report| report.keeps_data),
         has_image_volumes: owner.is_some_and(|owner| volumes.any(|volume| owner.has(volume))),
+        ..Observed::default()
     };
     writers::needs_stop_first(spec, observed)
 }
 
 impl Reconciler<'_, '_> {
+    /// Returns where a task keeps its data.
+    pub(super) fn data_class(&self, task: &SlotTask) -> DataClass {
+        let first = self.input.slots.get(&FIRST_SLOT);
+        let is_first = first.is_some_and(|slot| slot.tasks.iter().any(|other| other.id == task.id));
+        let owner = if is_first {
+            self.image_owner(FIRST_SLOT)
+        } else {
+            None
+        };
+        let observed = match task.node.and_then(|id| self.cluster.nodes.get(&id)) {
+            Some(node) => class::observe(
+                self.report(task),
+                owner.as_ref(),
+                &node.volumes,
+                &node.nonempty_image_volumes,
+            ),
+            None => class::observe(self.report(task), None, &BTreeMap::new(), &BTreeSet::new()),
+        };
+
+        // Most tasks have the desired template, which is already parsed.
+        if task.template.matches(&self.desired.template) {
+            return DataClass::of(&self.desired.spec.task_template.container_spec, observed);
+        }
+        DataClass::of(
+            &template_of(task).unwrap_or_default().container_spec,
+            observed,
+        )
+    }
+
+    /// Returns whether the successors of a task have to start on its node, even if that is drained.
+    pub(super) fn is_bound_to_node(&self, task: &SlotTask) -> bool {
+        !self.data_class(task).moves_on(Event::Drain)
+    }
+
     /// Updates the home of a slot from the report of its newest task that has started.
     pub(super) fn remember_home(&self, slot: &mut Slot) {
         if !self.input.remembers_homes || !matches!(self.mode, ModeKind::Replicated { .. }) {
             return;
         }
 
-        let started = slot
-            .current()
-            .find(|task| self.keeps_data(task) || self.state(task) == Some(TaskState::Running));
+        let started = slot.current().find(|task| {
+            self.is_bound_to_node(task) || self.state(task) == Some(TaskState::Running)
+        });
         if let Some(task) = started {
-            slot.home = if self.keeps_data(task) {
+            slot.home = if self.is_bound_to_node(task) {
                 task.node
             } else {
                 None
@@ -65,7 +101,7 @@ impl Reconciler<'_, '_> {
             return Ok(());
         };
         // A service that waits for a lost node only for a limited time accepts to continue without its data.
-        if self.on_node_loss.timeout(true).is_some() {
+        if self.on_node_loss.timeout(DataClass::Local).is_some() {
             return Ok(());
         }
 
@@ -104,8 +140,8 @@ impl Reconciler<'_, '_> {
         ))
     }
 
-    /// Returns the node that has the volumes which a slot keeps for its image, if that node accepts the next task. The
-    /// volumes may be empty, so the task waits only for a node that is restarting.
+    /// Returns the node that has the volumes which a slot keeps for its image, if that node accepts the next task.
+    /// Returns an error with the reason if the task has to wait for that node.
     pub(super) fn node_with_image_volumes(
         &self,
         name: SlotName,
@@ -128,7 +164,6 @@ impl Reconciler<'_, '_> {
             return Ok(None);
         };
 
-        let id = self.image_volumes_target(name, id).unwrap_or(id);
         if !node.ready && !node.failed {
             return Err(format!(
                 "waiting for node {}, which has the volumes of its image and is restarting",
@@ -136,7 +171,30 @@ impl Reconciler<'_, '_> {
             ));
         }
 
-        Ok(self.accepts_task(id).then_some(id))
+        // The same rules apply whether the last task still runs or, as during a reboot, has ended.
+        let observed = class::observe(
+            None,
+            Some(&owner),
+            &node.volumes,
+            &node.nonempty_image_volumes,
+        );
+        let class = DataClass::of(&self.desired.spec.task_template.container_spec, observed);
+        let target = self.image_volumes_target(name, id).unwrap_or(id);
+        if target == id
+            && !node.is_drained()
+            && self.on_node_loss.timeout(class) != Some(Duration::ZERO)
+        {
+            self.wait_for(id, class)?;
+            if node.ready && node.unfit.is_some() && !class.moves_on(Event::Unfit) {
+                return Err(format!(
+                    "waiting for node {}, which has the volumes of its image and is unfit or shutting down; drain it \
+                     to continue without them",
+                    node.hostname
+                ));
+            }
+        }
+
+        Ok(self.accepts_task(target).then_some(target))
     }
 
     fn image_owner(&self, slot: SlotName) -> Option<Owner> {

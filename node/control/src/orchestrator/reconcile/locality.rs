@@ -12,6 +12,7 @@ use std::time::Duration;
 use shoal_protocol::NodeId;
 use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::Mount;
+use shoal_protocol::spec::data_class::DataClass;
 use shoal_protocol::spec::templates::{TaskContext, volume_names};
 use shoal_protocol::value::{Slot, SlotTask};
 
@@ -103,7 +104,7 @@ impl Reconciler<'_, '_> {
 
         let last = self.last_data_node(name, slot, &volumes)?;
         if let Some(last) = last {
-            self.wait_for(last)?;
+            self.wait_for(last, DataClass::Local)?;
             if self.accepts_task(last) {
                 return Ok(Some(last));
             }
@@ -141,12 +142,12 @@ impl Reconciler<'_, '_> {
         volumes: &VolumeLocations,
     ) -> Result<Option<NodeId>, String> {
         let holders = &volumes.holders;
-        let reported = slot.tasks.iter().find(|task| self.keeps_data(task));
+        let reported = slot.tasks.iter().find(|task| self.is_bound_to_node(task));
         if let Some(last) = slot.home.or(reported.and_then(|task| task.node)) {
             // An update added a volume that only another node has, and that node has its own copies of the others.
             let has_only_part = volumes.by_node.contains_key(&last) && !holders.contains(&last);
             if has_only_part && !self.is_data_disposable() && self.writes_volumes() {
-                self.wait_for(last)?;
+                self.wait_for(last, DataClass::Local)?;
                 if self.is_up(last) {
                     return Err(self.scattered_volumes_message(&volumes.by_node));
                 }
@@ -184,7 +185,7 @@ impl Reconciler<'_, '_> {
 
             // A live node keeps the task's data even while it is drained or full. A volume of the same name on another
             // node has different data.
-            let waits = self.on_node_loss.timeout(true).is_none();
+            let waits = self.on_node_loss.timeout(DataClass::Local).is_none();
             let stays = last.is_some_and(|last| {
                 self.is_up(last) && (waits || self.satisfies_constraints(last))
             });
@@ -219,7 +220,7 @@ impl Reconciler<'_, '_> {
         }
         // The slot's last node is unknown, but its volumes exist only on nodes that are down, which may return.
         if last.is_none() && !holders.iter().any(|id| self.is_up(*id)) {
-            self.wait_for(home)?;
+            self.wait_for(home, DataClass::Local)?;
         }
         Ok(None)
     }
@@ -278,7 +279,7 @@ impl Reconciler<'_, '_> {
 
     /// Returns true if the user set the node loss timeout to zero, which marks the data as disposable, like a cache.
     fn is_data_disposable(&self) -> bool {
-        self.on_node_loss.timeout(true) == Some(Duration::ZERO)
+        self.on_node_loss.timeout(DataClass::Local) == Some(Duration::ZERO)
     }
 
     fn ambiguous_volumes_message(&self, holders: &BTreeSet<NodeId>) -> String {
@@ -301,12 +302,12 @@ impl Reconciler<'_, '_> {
     }
 
     /// Returns an error while a node that has the task's data is away and may return.
-    fn wait_for(&self, id: NodeId) -> Result<(), String> {
+    pub(super) fn wait_for(&self, id: NodeId, class: DataClass) -> Result<(), String> {
         let Some(node) = self.cluster.nodes.get(&id) else {
             return Ok(());
         };
 
-        if let Some(until) = self.node_wait_deadline(id, true) {
+        if let Some(until) = self.node_wait_deadline(id, class) {
             return Err(format!(
                 "waiting for node {}, which has its data, until {}",
                 node.hostname,

@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use shoal_protocol::spec::data_class::DataClass;
 use shoal_protocol::value::{Slot, SlotTask};
 use shoal_protocol::{NodeId, Time, WallTime};
 
@@ -30,17 +31,20 @@ impl Reconciler<'_, '_> {
     /// Returns the time until which the service waits for the lost node of a task; `None` if it does not wait for it.
     fn task_wait_deadline(&self, task: &SlotTask) -> Option<Time> {
         // The node's return would not help if the user has moved the service, or the data is now on another node.
-        if self.is_requested_elsewhere(task) || self.is_superseded(task) {
+        if !is_lost(task, self.cluster)
+            || self.is_requested_elsewhere(task)
+            || self.is_superseded(task)
+        {
             return None;
         }
-        self.node_wait_deadline(task.node?, self.keeps_data(task))
+        self.node_wait_deadline(task.node?, self.data_class(task))
     }
 
-    /// Returns the time until which the service waits for a lost node; `None` if it does not wait for it. `keeps_data`
-    /// is true if a task has data there.
-    pub(super) fn node_wait_deadline(&self, node: NodeId, keeps_data: bool) -> Option<Time> {
+    /// Returns the time until which the service waits for a lost node; `None` if it does not wait for it. `class` is
+    /// that of the data there.
+    pub(super) fn node_wait_deadline(&self, node: NodeId, class: DataClass) -> Option<Time> {
         let since = self.cluster.nodes.get(&node)?.failed_since?;
-        let until = match self.on_node_loss.timeout(keeps_data) {
+        let until = match self.on_node_loss.timeout(class) {
             Some(timeout) => since + timeout,
             None => NEVER,
         };
@@ -49,10 +53,6 @@ impl Reconciler<'_, '_> {
             return None;
         }
         Some(until)
-    }
-
-    pub(super) fn keeps_data(&self, task: &SlotTask) -> bool {
-        self.report(task).is_some_and(|report| report.keeps_data)
     }
 
     /// Returns whether an update has to skip a slot, because the slot's task may return with its node.
@@ -69,7 +69,7 @@ impl Reconciler<'_, '_> {
         let homes = self.input.slots.values().filter_map(|slot| slot.home);
         let next = tasks
             .filter_map(|task| self.task_wait_deadline(task))
-            .chain(homes.filter_map(|home| self.node_wait_deadline(home, true)))
+            .chain(homes.filter_map(|home| self.node_wait_deadline(home, DataClass::Local)))
             .min()
             .filter(|until| *until < NEVER);
         if let Some(until) = next {

@@ -9,7 +9,6 @@ use shoal_protocol::value::{ImpairmentKind, SlotTask};
 
 use super::Reconciler;
 use crate::fitness;
-use crate::orchestrator::template_of;
 
 impl Reconciler<'_, '_> {
     /// Returns the impairment of a task's node, if the task has to move because of it.
@@ -25,8 +24,7 @@ impl Reconciler<'_, '_> {
             return None;
         }
 
-        let report = (self.input.report)(id, task.id);
-        fitness::is_movable(&self.desired.spec, &template_of(task)?, report).then_some(kind)
+        fitness::is_movable(&self.desired.spec, self.data_class(task)).then_some(kind)
     }
 
     /// Returns whether nothing waits for a task to exit, because its node may be unable to stop it.

@@ -30,6 +30,11 @@ use crate::allocator;
 use crate::guard::Verdicts;
 use crate::scheduler::{Cluster, Node, Request};
 
+#[cfg(feature = "long")]
+mod compare;
+mod fate;
+#[cfg(feature = "long")]
+mod legacy;
 mod observations;
 mod reconcile;
 pub mod restart_policy;
@@ -39,6 +44,7 @@ mod task_state;
 mod usage;
 mod volume_sharers;
 
+pub use fate::{Eviction, Reason};
 pub use observations::Observations;
 pub use stored::Stored;
 pub use task_state::{TaskView, effective, is_complete, occupies};
@@ -217,6 +223,8 @@ pub struct Input<'a> {
     pub remembers_homes: bool,
     /// True if all nodes support guarded updates.
     pub guards: bool,
+    /// True if all nodes can read [`Slot::reasons`] and [`Slot::passed`].
+    pub records_decisions: bool,
     /// The verdicts of ingress nodes; `None` unless new tasks are being judged by their responses.
     pub verdicts: Option<&'a Verdicts>,
     /// The other services that mount volumes of this one.
@@ -234,6 +242,19 @@ pub struct Plan {
     pub progress: Option<Option<Progress>>,
     /// Time at which to plan again even if nothing happens until then.
     pub wake: Option<Time>,
+    /// The tasks that the plan stops, for the log.
+    pub stopped: Vec<Stopped>,
+}
+
+/// A task that a plan stops.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Stopped {
+    /// ID of the task.
+    pub task: TaskId,
+    /// Its node, if it had one.
+    pub node: Option<NodeId>,
+    /// Why it stops.
+    pub reason: Reason,
 }
 
 impl Plan {
@@ -251,6 +272,9 @@ pub fn reconcile(
     ids: &mut dyn FnMut() -> TaskId,
 ) -> Plan {
     match input.desired {
+        #[cfg(feature = "long")]
+        Some(desired) => compare::both(input, desired, cluster, observations, ids),
+        #[cfg(not(feature = "long"))]
         Some(desired) => Reconciler::new(input, desired, cluster, observations, ids).run(),
         None => remove(input, cluster),
     }
@@ -302,7 +326,13 @@ fn remove(input: Input<'_>, cluster: &Cluster) -> Plan {
 
     for (&name, slot) in input.slots {
         let mut next = slot.clone();
+        for position in slot::current_positions(slot, 0) {
+            plan.stopped
+                .push(slot::stop(&mut next, position, None, Reason::Surplus));
+        }
         slot::discard(&mut next, |task| runs_nowhere(task, &input, cluster));
+        slot::trim_decisions(&mut next, input.records_decisions);
+
         if next.tasks.is_empty() {
             plan.slots.push((name, None));
         } else if next != *slot {

@@ -1,38 +1,36 @@
 //! Makes one plan: reconciles every slot, takes the next step of an update, and returns what changed.
+//!
+//! [`observe`] reads the reports, [`decide`] gives each task its fate, and [`apply`] acts on it. The other modules
+//! answer their questions.
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::guard::Guard;
-use shoal_protocol::spec::{
-    Availability, GenericResources, ModeKind, OnNodeLoss, Reservations, RestartCondition,
-    UpdateConfig, UpdateOrder,
-};
-use shoal_protocol::value::{Progress, Slot, SlotTask, TaskReport, UpdateState};
+use shoal_protocol::spec::{Availability, ModeKind, OnNodeLoss, UpdateConfig, UpdateOrder};
+use shoal_protocol::value::{Progress, Slot, SlotTask, TaskReport};
 use shoal_protocol::{NodeId, TaskId, TaskState, Time};
 
-use super::slot::{KeepUntil, head, is_held_back, should_run, shut_down};
-use super::usage::resources_of;
-use super::{
-    Desired, Input, Observations, Plan, is_lost, report_of, reported_state, slot, template_of,
-};
-use crate::scheduler::{Cluster, Node, Placer, Refusals, Request};
+use super::slot::should_run;
+use super::{Desired, Input, Observations, Plan, Stopped, report_of, reported_state, slot};
+use crate::scheduler::{Cluster, Node, Placer, Request};
 
+mod apply;
 mod colocation;
-mod false_alarm;
+mod decide;
+mod eviction;
 mod global;
 mod guard;
 mod home;
 mod jobs;
 mod locality;
 mod node_loss;
+mod observe;
 mod pinning;
-mod replacement;
 mod replicas;
 mod restart;
 mod successor;
-mod unfit_nodes;
 mod update;
 
 pub(super) struct Reconciler<'a, 'w> {
@@ -61,7 +59,9 @@ pub(super) struct Reconciler<'a, 'w> {
     /// True if this round freed resources on a node, a place among a job's concurrent tasks, or a turn in the update,
     /// so that slots which had to wait may now proceed.
     needs_another_round: bool,
-    wake: Option<Time>,
+    /// The earliest time at which a decision of this plan changes by itself.
+    wake: Cell<Option<Time>>,
+    stopped: Vec<Stopped>,
     /// Node that the service's user chose for the first task of the current version.
     requested_node: Option<NodeId>,
     on_node_loss: OnNodeLoss,
@@ -126,7 +126,8 @@ impl<'a, 'w> Reconciler<'a, 'w> {
             fillable: BTreeSet::new(),
             progress: input.progress.cloned(),
             needs_another_round: false,
-            wake: None,
+            wake: Cell::new(None),
+            stopped: Vec::new(),
             requested_node,
             on_node_loss: OnNodeLoss::effective(&desired.spec.labels, input.waits_for_data),
         }
@@ -196,47 +197,18 @@ impl<'a, 'w> Reconciler<'a, 'w> {
         names
     }
 
-    /// Tells a task to stop. If its node has not reported the task yet, its resources are free at once.
-    fn shut_down(
-        &mut self,
-        slot: &mut Slot,
-        position: usize,
-        last_seen: Option<TaskState>,
-        note: &str,
-    ) {
-        self.release_resources(slot, &slot.tasks[position]);
-        shut_down(&mut slot.tasks[position], last_seen, note);
+    fn wake_at(&self, time: Time) {
+        let earliest = self.wake.get().map_or(time, |wake| wake.min(time));
+        self.wake.set(Some(earliest));
     }
 
-    /// Releases the resources of a task that is about to stop, if its node has not reported the task yet.
-    fn release_resources(&mut self, slot: &Slot, task: &SlotTask) {
-        let Some(node) = task.node else {
-            return;
-        };
-        if !should_run(task) || self.state(task).is_some() {
-            return;
+    /// Returns whether `time` has been reached. If not, schedules a plan for then.
+    fn is_due(&self, time: Time) -> bool {
+        let is_due = time <= self.input.now.time;
+        if !is_due {
+            self.wake_at(time);
         }
-
-        let reservations = reservations_of(task);
-        let resources = resources_of(task, &reservations);
-        if is_held_back(task)
-            && let Some(other) = self.colocated_task(slot, task)
-        {
-            // The two were counted as one, and the other task still needs its part.
-            let other_reservations = reservations_of(other);
-            let kept = resources_of(other, &other_reservations);
-            self.cluster.vacate_extra(node, resources, kept);
-        } else {
-            self.cluster.vacate(node, self.input.service, resources);
-        }
-
-        // The placer has ranked the nodes by the former counts.
-        self.placer = None;
-        self.needs_another_round = true;
-    }
-
-    fn wake_at(&mut self, time: Time) {
-        self.wake = Some(self.wake.map_or(time, |wake| wake.min(time)));
+        is_due
     }
 
     /// Returns whether a node may get a new task of a global service. A node that joined after the last change of a
@@ -273,110 +245,16 @@ impl<'a, 'w> Reconciler<'a, 'w> {
         self.slots.insert(name, slot);
     }
 
+    fn node_of(&self, task: &SlotTask) -> Option<&Node> {
+        self.cluster.nodes.get(&task.node?)
+    }
+
     fn report(&self, task: &SlotTask) -> Option<&'a TaskReport> {
         report_of(task, &self.input)
     }
 
     fn state(&self, task: &SlotTask) -> Option<TaskState> {
         reported_state(task, &self.input)
-    }
-
-    /// Records when tasks were first seen running or ended, and counts failures.
-    fn observe(&mut self) {
-        self.schedule_wait_deadline();
-        for (&name, slot) in self.input.slots {
-            for position in slot::current_positions(slot, 0) {
-                self.observe_task(name, slot, position);
-            }
-        }
-    }
-
-    fn observe_task(&mut self, name: SlotName, slot: &Slot, position: usize) {
-        let now = self.input.now.time;
-        let task = &slot.tasks[position];
-        let (Some(node), Some(state)) = (task.node, self.state(task)) else {
-            return;
-        };
-
-        // The last report of a lost node does not show that the task keeps running, so its monitor period starts again.
-        if is_lost(task, self.cluster) && !state.is_terminal() {
-            self.observations.running.remove(&task.id);
-            return;
-        }
-
-        if state == TaskState::Running {
-            self.observations.running.entry(task.id).or_insert(now);
-        }
-        self.observe_candidate(task, state);
-        // Later plans see the same report again, but each end must be counted only once.
-        if !state.is_terminal() || self.observations.ended.contains_key(&task.id) {
-            return;
-        }
-
-        self.observations.ended.insert(task.id, now);
-        match state {
-            TaskState::Rejected => self.observations.note_rejection(node, now),
-            TaskState::Failed => self.observations.note_failure(node, now),
-            _ => {}
-        }
-
-        if self.fails_the_update(task, state) && !self.is_on_trial(name, slot, position, state) {
-            self.observations
-                .note_update_failure(self.desired.update, task.id);
-        }
-    }
-
-    /// Returns whether the end of a task counts as a failure of the update in progress.
-    fn fails_the_update(&self, task: &SlotTask, state: TaskState) -> bool {
-        let is_updating = self.input.progress.is_some_and(|progress| {
-            progress.index == self.desired.update
-                && matches!(
-                    progress.state,
-                    UpdateState::Updating | UpdateState::RollbackStarted
-                )
-        });
-        // A one-off task that completed is not a failure: a rollback would make the old version do its work again.
-        let is_done = state == TaskState::Complete
-            && self.restart_policy().condition != RestartCondition::Any;
-        if !is_updating || !self.desired.is_updated(task) || is_done {
-            return false;
-        }
-
-        // A crash counts until the update ends, unless the user has limited that to a monitor period.
-        let counts_late = self.guard.is_some()
-            || (state == TaskState::Failed && self.desired.spec.chosen_monitor().is_none());
-        if counts_late && !self.desired.rolled_back {
-            return true;
-        }
-
-        let monitor = Duration::from_nanos(self.policy.monitor);
-        let since = self.observations.running.get(&task.id);
-        // A task that was never seen running counts as having ended within the monitor period.
-        since.is_none_or(|since| self.input.now.time.since(*since) < monitor)
-    }
-
-    fn reconcile_slot(&mut self, name: SlotName, slot: &mut Slot) {
-        self.remember_home(slot);
-        if let Some(position) = head(slot) {
-            self.stop_predecessors(slot, position, |reconciler, task| {
-                reconciler.eviction_reason(task).is_some() && !reconciler.keeps_running(task)
-            });
-        }
-
-        match head(slot) {
-            None => {
-                // A replicated job fills only the slots that were chosen within its limit of concurrent tasks.
-                let may_fill = !matches!(self.mode, ModeKind::ReplicatedJob { .. })
-                    || self.fillable.contains(&name);
-                if may_fill && !self.is_finished(slot) && !self.is_stopping(slot) {
-                    self.add_task(name, slot, !self.starts_first);
-                }
-            }
-            Some(position) if slot.tasks[position].node.is_none() => {
-                self.reconcile_pending(name, slot, position)
-            }
-            Some(position) => self.reconcile_placed(name, slot, position),
-        }
     }
 
     /// Returns whether the slot's last task ended by itself and should not be restarted.
@@ -410,130 +288,6 @@ impl<'a, 'w> Reconciler<'a, 'w> {
         })
     }
 
-    /// Tries to place the task at `position`, which has no node yet.
-    fn reconcile_pending(&mut self, name: SlotName, slot: &mut Slot, position: usize) {
-        let predecessor = slot.tasks[position + 1..]
-            .iter()
-            .find(|task| should_run(task));
-        if predecessor.is_some_and(|predecessor| self.may_stay(predecessor)) {
-            slot.tasks.remove(position); // the node is back before the task was placed elsewhere
-            self.needs_another_round = true;
-            return;
-        }
-
-        if !self.starts_first {
-            // The node of these tasks is back, but they have to leave it anyway.
-            self.stop_predecessors(slot, position, |reconciler, task| {
-                !reconciler.is_abandoned(task) && !reconciler.keeps_running(task)
-            });
-            if self.is_stopping(slot) {
-                return;
-            }
-        }
-
-        // The index is updated even if only the registry credentials changed, so that the task pulls its image with the
-        // current ones.
-        let is_current = self.desired.matches(&slot.tasks[position]);
-        let task = &mut slot.tasks[position];
-        task.index = self.desired.index;
-        if !is_current {
-            task.template = self.desired.template.clone().into();
-            task.ports.clone_from(&self.desired.ports);
-        }
-
-        let stops_first = is_held_back(&slot.tasks[position]) || self.stops_first(slot);
-        match self.place_in_order(name, slot, stops_first) {
-            Ok((placed, stops_first)) => {
-                slot.tasks[position].node = Some(placed.node);
-                slot.tasks[position].generic = placed.generic;
-                slot.tasks[position].note.clear();
-                slot.tasks[position].desired =
-                    self.initial_desired_state(slot, position, stops_first);
-
-                // A lost task stayed wanted in case its node returned first. That ends now, unless it may resume.
-                self.stop_predecessors(slot, position, |reconciler, task| {
-                    (reconciler.is_abandoned(task) && !reconciler.may_resume(task))
-                        || reconciler.state(task).is_some_and(TaskState::is_terminal)
-                });
-                // One of several older tasks may be able to take the slot back.
-                self.needs_another_round |= slot.current().count() > 2;
-            }
-            Err(note) => {
-                self.note_blocked_eviction(slot, position, &note);
-                if slot.tasks[position].note != note {
-                    slot.tasks[position].note = note;
-                }
-            }
-        }
-    }
-
-    /// Returns whether a task is up to date, has not ended, and does not have to leave its node.
-    fn may_stay(&self, task: &SlotTask) -> bool {
-        !self.is_abandoned(task)
-            && self.eviction_reason(task).is_none()
-            && self.desired.matches(task)
-            && !self.state(task).is_some_and(TaskState::is_terminal)
-    }
-
-    /// Reconciles the task at `position`, which has a node.
-    fn reconcile_placed(&mut self, name: SlotName, slot: &mut Slot, position: usize) {
-        if self.resume_original(slot, position) {
-            return;
-        }
-
-        let task = &slot.tasks[position];
-        let state = self.state(task);
-        if let Some(state) = state
-            && state.is_terminal()
-        {
-            self.reconcile_ended(name, slot, position, state);
-            return;
-        }
-        if self.reject_candidate(slot, position) {
-            return;
-        }
-
-        let task = &slot.tasks[position];
-        let note = self.node_wait_note(task).unwrap_or_default();
-        if task.note != note {
-            slot.tasks[position].note = note;
-        }
-
-        let task = &slot.tasks[position];
-        if is_held_back(task) {
-            self.reconcile_held_back(slot, position);
-        } else if self.is_abandoned(task) {
-            // The slot of a global service belongs to its node, so its task cannot run elsewhere.
-            if matches!(name, SlotName::Replica(_)) {
-                // A task that has to leave its node anyway cannot be adopted if that node returns.
-                let until = if self.eviction_reason(task).is_some() {
-                    KeepUntil::Now
-                } else {
-                    KeepUntil::Placed
-                };
-                self.replace(name, slot, "its node failed", until);
-            }
-        } else if let Some(reason) = self.eviction_reason(task) {
-            if self.mode.is_job() {
-                // Its work starts elsewhere only after it has stopped here.
-                self.shut_down(slot, position, None, reason);
-            } else {
-                self.replace(name, slot, reason, KeepUntil::Now);
-            }
-        } else if state == Some(TaskState::Running) {
-            if self.desired.matches(task) {
-                // The desired version runs, which resets the slot's backoff after rejections.
-                self.observations.rejections.remove(&name);
-            }
-            if !self.withdraw_outdated(slot, position) {
-                self.retire_predecessors(slot, position);
-            }
-        } else if state == Some(TaskState::Ready) && self.has_one_writer {
-            // The task was placed start-first before its data was known, and its node now waits for the predecessor.
-            self.stop_predecessors(slot, position, |_, _| true);
-        }
-    }
-
     fn error_of(&self, task: &SlotTask) -> String {
         self.report(task)
             .map(|report| report.error.clone())
@@ -542,69 +296,6 @@ impl<'a, 'w> Reconciler<'a, 'w> {
 
     fn restart_policy(&self) -> &'a shoal_protocol::spec::RestartPolicy {
         &self.desired.spec.task_template.restart_policy
-    }
-
-    /// Adds a new task to a slot, either placed on a node or pending. With `stops_first` it starts only after the
-    /// slot's other tasks have ended.
-    fn add_task(&mut self, name: SlotName, slot: &mut Slot, stops_first: bool) {
-        if self.node_takes_no_tasks(name) {
-            return;
-        }
-
-        let placement = self.place_in_order(name, slot, stops_first);
-        let (node, generic, note, stops_first) = match placement {
-            Ok((placed, stops_first)) => (
-                Some(placed.node),
-                placed.generic,
-                String::new(),
-                stops_first,
-            ),
-            Err(note) => (None, GenericResources::default(), note, stops_first),
-        };
-
-        let task = SlotTask {
-            id: (self.ids)(),
-            node,
-            // The task is not in the slot yet, so `usize::MAX` makes all tasks of the slot count as other tasks.
-            desired: self.initial_desired_state(slot, usize::MAX, stops_first),
-            created: self.input.now.wall,
-            index: self.desired.index,
-            template: self.desired.template.clone().into(),
-            ports: self.desired.ports.clone(),
-            note,
-            last_seen: None,
-            generic,
-        };
-        slot.tasks.insert(0, task);
-    }
-
-    /// Returns the node on which the next task of a slot has to start, or `None` if the scheduler is free to choose.
-    /// Returns an error with the reason if the task has to wait.
-    fn required_node(&self, name: SlotName, slot: &Slot) -> Result<Option<NodeId>, String> {
-        if let Some(target) = self.rebalance_target(slot) {
-            return target.map(Some);
-        }
-
-        let chosen = match name {
-            SlotName::Replica(_) => self.replica_node(name, slot)?,
-            SlotName::Node(id) => match self.request.refusal(id, self.cluster) {
-                Some(filter) => return Err(Refusals::from(filter).to_string()),
-                None => Some(id),
-            },
-        };
-        self.wait_for_backup(name, chosen)?;
-        Ok(chosen)
-    }
-
-    /// Returns the node to which a replica is tied. The first rule that names a node, or a reason to wait, decides.
-    fn replica_node(&self, name: SlotName, slot: &Slot) -> Result<Option<NodeId>, String> {
-        if let Some(node) = self.preferred_node(name, slot)? {
-            return Ok(Some(node));
-        }
-        if let Some(node) = self.colocated_node(name)? {
-            return Ok(Some(node));
-        }
-        self.node_with_image_volumes(name, slot)
     }
 
     /// Trims the history of each slot, and returns the plan with what differs from the input.
@@ -618,6 +309,7 @@ impl<'a, 'w> Reconciler<'a, 'w> {
                 self.desired.kept_task,
                 |task| self.runs_nowhere(task),
             );
+            slot::trim_decisions(&mut slot, self.input.records_decisions);
 
             let before = self.input.slots.get(&name);
             if slot.tasks.is_empty() {
@@ -641,15 +333,8 @@ impl<'a, 'w> Reconciler<'a, 'w> {
         Plan {
             slots,
             progress: (!is_same).then_some(self.progress),
-            wake: self.wake,
+            wake: self.wake.get(),
+            stopped: self.stopped,
         }
-    }
-}
-
-/// Returns what a task reserves; nothing if its template cannot be read.
-fn reservations_of(task: &SlotTask) -> Reservations {
-    match template_of(task) {
-        Some(template) => Reservations::clone(&template.resources.reservations),
-        None => Reservations::default(),
     }
 }

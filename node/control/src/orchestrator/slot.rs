@@ -5,18 +5,11 @@ use shoal_protocol::settings::TASK_HISTORY_MAX;
 use shoal_protocol::value::{Slot, SlotTask};
 use shoal_protocol::{TaskId, TaskState};
 
+use super::{Reason, Stopped};
+
 /// Size of a slot in bytes above which history is dropped. A record has to hold the whole slot, so there is a margin
 /// for what [`estimated_bytes`] does not count.
 const SLOT_BYTES_MAX: usize = BODY_BYTES_MAX - 32 * 1024;
-
-/// How long replaced tasks stay wanted while their successor has no node yet.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum KeepUntil {
-    /// Replaced tasks are stopped at once.
-    Now,
-    /// Replaced tasks stay wanted, and are adopted if their node returns before the successor is placed.
-    Placed,
-}
 
 /// Returns whether a task should run.
 pub(super) fn should_run(task: &SlotTask) -> bool {
@@ -67,13 +60,47 @@ pub(super) fn is_live(slot: &Slot) -> bool {
         .any(|task| task.desired != TaskState::Remove)
 }
 
-/// Tells a task to stop; it stays in the slot as history.
-pub(super) fn shut_down(task: &mut SlotTask, last_seen: Option<TaskState>, note: &str) {
+/// Tells a task to stop, and records why. It stays in the slot as history. No plan stops a task in any other way.
+pub(super) fn stop(
+    slot: &mut Slot,
+    position: usize,
+    last_seen: Option<TaskState>,
+    reason: Reason,
+) -> Stopped {
+    let task = &mut slot.tasks[position];
     task.desired = TaskState::Shutdown;
     task.last_seen = last_seen;
-    if !note.is_empty() {
-        note.clone_into(&mut task.note);
+
+    if reason.is_noted() {
+        task.note = reason.to_string();
+        slot.reasons.remove(&task.id);
+    } else {
+        task.note.clear();
+        slot.reasons.insert(task.id, reason.to_string());
     }
+    Stopped {
+        task: task.id,
+        node: task.node,
+        reason,
+    }
+}
+
+/// Drops the stopped tasks that never had a node, which are of no use as history.
+pub(super) fn forget_unplaced(slot: &mut Slot) {
+    slot.tasks
+        .retain(|task| should_run(task) || task.node.is_some());
+}
+
+/// Drops the decisions that no longer apply, or all of them unless they `are_recorded` in this cluster.
+pub(super) fn trim_decisions(slot: &mut Slot, are_recorded: bool) {
+    // The newest task has no successor, or has outlived it.
+    if let Some(position) = head(slot) {
+        slot.reasons.remove(&slot.tasks[position].id);
+    }
+
+    let tasks = &slot.tasks;
+    slot.reasons
+        .retain(|id, _| are_recorded && tasks.iter().any(|task| task.id == *id));
 }
 
 /// Moves a task that has outlived its replacement back to the front of its slot. The first task determines whether the
@@ -83,7 +110,7 @@ pub(super) fn reinstate(slot: &mut Slot, position: usize) {
     slot.tasks[0].note.clear();
 }
 
-/// Tells all tasks of a slot to be removed, and drops those that are gone already.
+/// Marks the stopped tasks of a slot for removal, and drops those that are gone already.
 pub(super) fn discard(slot: &mut Slot, runs_nowhere: impl Fn(&SlotTask) -> bool) {
     slot.tasks.retain(|task| !runs_nowhere(task));
     for task in &mut slot.tasks {
@@ -133,7 +160,7 @@ pub(super) fn trim(
 /// Returns the approximate size of a task in a record, in bytes.
 fn estimated_bytes(task: &SlotTask) -> usize {
     const PORT_BYTES: usize = 64;
-    const OTHER_BYTES: usize = 128;
+    const OTHER_BYTES: usize = 256;
 
     let names = task
         .generic

@@ -77,6 +77,7 @@ impl Stored<'_> {
             waits_for_data,
             remembers_homes: store.level() >= Level::REMEMBERED_DATA,
             guards: store.level() >= Level::GUARDED_UPDATES,
+            records_decisions: store.level() >= Level::RECORDED_DECISIONS,
             verdicts: verdicts.as_ref(),
             sharers: &sharers,
             now,

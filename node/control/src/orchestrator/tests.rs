@@ -5,6 +5,7 @@ use proptest::prelude::*;
 use shoal_protocol::Key;
 use shoal_protocol::WallTime;
 use shoal_protocol::settings::{TASK_HISTORY_DEFAULT, TASK_HISTORY_MAX};
+use shoal_protocol::spec::image_volumes::Owner;
 use shoal_protocol::spec::{Availability, Reservations};
 use shoal_protocol::value::{UpdateState, Value};
 
@@ -12,9 +13,11 @@ use super::*;
 use crate::scheduler::{Node, Usage};
 
 mod data_policy;
+mod fates;
 mod flaky_nodes;
 mod guarded;
 mod homes;
+mod image_volumes;
 mod jobs;
 mod locality;
 mod node_loss;
@@ -148,6 +151,7 @@ impl World {
             waits_for_data: self.waits_for_data,
             remembers_homes: true,
             guards: true,
+            records_decisions: true,
             verdicts: self.verdicts.as_ref(),
             sharers: &self.sharers,
             now: self.now,
@@ -280,6 +284,16 @@ impl World {
         let node = self.cluster.nodes.get_mut(&NodeId(node)).unwrap();
         (node.failed, node.ready) = (failed, !failed);
         node.failed_since = failed.then_some(self.now.time);
+    }
+
+    /// Lets a node report a volume that it keeps for the service's image.
+    fn keep_image_volume(&mut self, node: u128, has_files: bool) {
+        let volume = Owner::of(SERVICE, "web", &BTreeMap::new()).volume("/data");
+        let node = self.cluster.nodes.get_mut(&NodeId(node)).unwrap();
+        node.volumes.insert(volume.clone(), None);
+        if has_files {
+            node.nonempty_image_volumes.insert(volume);
+        }
     }
 
     fn set_availability(&mut self, node: u128, availability: Availability) {

@@ -20,7 +20,7 @@ use crate::core::replication::replica::Replica;
 use crate::core::telemetry::Notice;
 use crate::core::throttle::Throttle;
 use crate::fitness;
-use crate::orchestrator::{self, Stored};
+use crate::orchestrator::{self, Plan, Stopped, Stored};
 use crate::provisional::adoption;
 use crate::scheduler::{Cluster, Node};
 use crate::store::Store;
@@ -115,6 +115,12 @@ impl Planner {
         let mut cluster = cluster(store, nodes);
         for (service, epoch) in services {
             let lease = LeaseId::of_service(service);
+            let name = replica
+                .store()
+                .service_spec(service)
+                .map(|spec| spec.name.as_str());
+            let _span =
+                tracing::info_span!("reconcile", service = %service.short(), name).entered();
 
             // Provisional tasks enter their slots first, or the plan would start others in their place.
             for (name, slot) in adoption::adopt(replica.store(), service, &cluster) {
@@ -131,6 +137,7 @@ impl Planner {
             };
             let memory = self.memory.entry(service).or_default();
             let plan = stored.plan(&mut cluster, memory, &mut || TaskId(random.random()), now);
+            log_stops(&plan, replica.store());
             let wake = plan.wake;
             self.deadlines.extend(wake.map(|wake| (service, wake)));
             outbox.telemetry.counts.services_planned += 1;
@@ -197,6 +204,13 @@ impl Planner {
                 Some((service, *epoch))
             })
             .collect()
+    }
+}
+
+fn log_stops(plan: &Plan, store: &Store) {
+    for Stopped { task, node, reason } in &plan.stopped {
+        let node = node.map(|node| store.hostname_or_id(node));
+        tracing::info!(task = %task.short(), node, reason = reason.to_string(), "stopping a task");
     }
 }
 

@@ -69,7 +69,7 @@ impl Reconciler<'_, '_> {
     }
 
     /// Schedules another plan while a task may wait for another service.
-    pub(super) fn schedule_colocation_retry(&mut self) {
+    pub(super) fn schedule_colocation_retry(&self) {
         if self.input.sharers.unplanned.is_some() && self.slots.values().any(slot::is_pending) {
             self.wake_at(self.input.now.time + POLL_INTERVAL);
         }

@@ -3,7 +3,7 @@
 use shoal_protocol::record::SlotName;
 
 use super::{Reconciler, replicas};
-use crate::orchestrator::{names_in_use, slot};
+use crate::orchestrator::{Reason, names_in_use, slot};
 
 /// Adds slots for new nodes and removes the slots of nodes that are no longer members. Tasks on drained nodes and on
 /// nodes that no longer satisfy the constraints are stopped but stay as history. Tasks on failed nodes are left alone,
@@ -19,7 +19,12 @@ pub(super) fn ensure_per_node(reconciler: &mut Reconciler<'_, '_>) {
             continue;
         };
         if node.is_drained() || (node.ready && !reconciler.request.matches_node(id, node)) {
-            shut_down_slot(reconciler, name);
+            reconciler.with_slot(name, |reconciler, _, slot| {
+                for position in slot::current_positions(slot, 0) {
+                    reconciler.stop(slot, position, Reason::NodeExcluded);
+                }
+                slot::forget_unplaced(slot);
+            });
         }
     }
 
@@ -35,18 +40,4 @@ pub(super) fn ensure_per_node(reconciler: &mut Reconciler<'_, '_>) {
         reconciler.slots.entry(name).or_default();
         reconciler.fillable.insert(name);
     }
-}
-
-fn shut_down_slot(reconciler: &mut Reconciler<'_, '_>, name: SlotName) {
-    let Some(mut slot) = reconciler.slots.remove(&name) else {
-        return;
-    };
-
-    // Tasks that never had a node are not kept as history.
-    slot.tasks
-        .retain(|task| task.node.is_some() || !slot::should_run(task));
-    for position in slot::current_positions(&slot, 0) {
-        reconciler.shut_down(&mut slot, position, None, "");
-    }
-    reconciler.slots.insert(name, slot);
 }

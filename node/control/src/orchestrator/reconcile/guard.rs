@@ -1,4 +1,4 @@
-//! Guarded updates: keeps an old task until its successor has proved itself, and fails a successor that does not.
+//! Guarded updates: finds out whether a canary has proved itself or has failed.
 //!
 //! A task has proved itself once an ingress node has passed it and any task of its version has run for the canary
 //! period. Ingress nodes judge the responses; only the timeouts are decided here.
@@ -12,7 +12,6 @@ use shoal_protocol::{TaskState, Time};
 
 use super::Reconciler;
 use crate::findings::one_line;
-use crate::orchestrator::slot::{current_positions, reinstate};
 
 /// Time for which the last old task stays after its successor has taken over the traffic. Pages that it has just served
 /// still get their assets from it.
@@ -36,7 +35,7 @@ impl Reconciler<'_, '_> {
     }
 
     /// Records when a new task has started and passed, and whether its version has outlasted the canary period.
-    pub(super) fn observe_candidate(&mut self, task: &SlotTask, state: TaskState) {
+    pub(super) fn observe_canary(&mut self, task: &SlotTask, state: TaskState) {
         let Some((guard, _)) = self.guarded_update() else {
             return;
         };
@@ -76,17 +75,8 @@ impl Reconciler<'_, '_> {
             && since.is_some_and(|since| self.input.now.time.since(*since) >= guard.start_timeout)
     }
 
-    /// Returns whether `time` has been reached. If not, schedules a plan for then.
-    fn is_due(&mut self, time: Time) -> bool {
-        let is_due = time <= self.input.now.time;
-        if !is_due {
-            self.wake_at(time);
-        }
-        is_due
-    }
-
     /// Returns whether a running task belongs to a guarded update, and has yet to prove itself.
-    pub(super) fn is_unproven(&self, task: &SlotTask) -> bool {
+    pub(super) fn is_canary(&self, task: &SlotTask) -> bool {
         let Some((_, state)) = self.guarded_update() else {
             return false;
         };
@@ -102,14 +92,14 @@ impl Reconciler<'_, '_> {
 
     /// Returns whether a slot keeps a guarded update from continuing, although its newest task runs.
     pub(super) fn is_being_proved(&self, slot: &Slot, task: &SlotTask) -> bool {
-        self.is_unproven(task) || (self.guarded_update().is_some() && slot.current().count() > 1)
+        self.is_canary(task) || (self.guarded_update().is_some() && slot.current().count() > 1)
     }
 
     /// Returns what the first unproven task waits for, for the message of the update.
     pub(super) fn pending_proof(&self) -> Option<String> {
         let (guard, _) = self.guarded_update()?;
         let mut tasks = self.slots.values().flat_map(Slot::current);
-        let task = tasks.find(|task| self.serves(task) && self.is_unproven(task))?;
+        let task = tasks.find(|task| self.serves(task) && self.is_canary(task))?;
 
         Some(match self.verdict(task) {
             Some(Verdict::Waiting(cause)) => {
@@ -125,18 +115,8 @@ impl Reconciler<'_, '_> {
         })
     }
 
-    /// Stops the tasks before the running one at `position`, except an old task that is still needed.
-    pub(super) fn retire_predecessors(&mut self, slot: &mut Slot, position: usize) {
-        let task = &slot.tasks[position];
-        let is_needed =
-            slot.current().count() > 1 && (self.is_unproven(task) || self.keeps_assets(task));
-        self.stop_predecessors(slot, position, |reconciler, older| {
-            !is_needed || !reconciler.serves(older) || reconciler.desired.is_updated(older)
-        });
-    }
-
     /// Returns whether the predecessor of a task is the last of its version, and pages may still need its assets.
-    fn keeps_assets(&mut self, task: &SlotTask) -> bool {
+    pub(super) fn keeps_assets(&self, task: &SlotTask) -> bool {
         let Some(&passed) = self.observations.passed.get(&task.id) else {
             return false;
         };
@@ -150,25 +130,12 @@ impl Reconciler<'_, '_> {
         self.input.verdicts.is_some() && is_last && !self.is_due(passed + ASSET_GRACE)
     }
 
-    /// Stops the new task at `position` if it has failed its guarded update. Returns whether it has.
-    pub(super) fn reject_candidate(&mut self, slot: &mut Slot, position: usize) -> bool {
-        let Some(cause) = self.candidate_failure(slot, position) else {
-            return false;
-        };
-
-        let task = &slot.tasks[position];
-        tracing::info!(task = %task.id.short(), cause, "a new task has failed its update");
-        self.observations
-            .note_update_failure(self.desired.update, task.id);
-        self.withdraw(slot, position, &cause);
-        true
-    }
-
     /// Returns why the new task at `position` has failed its guarded update, if it has.
-    fn candidate_failure(&mut self, slot: &Slot, position: usize) -> Option<String> {
+    pub(super) fn canary_failure(&self, slot: &Slot, position: usize) -> Option<String> {
         let (guard, state) = self.guarded_update()?;
         let task = &slot.tasks[position];
-        if !self.desired.is_updated(task) {
+        // The end of a task is counted when it is observed.
+        if !self.desired.is_updated(task) || self.state(task).is_some_and(TaskState::is_terminal) {
             return None;
         }
 
@@ -237,33 +204,5 @@ impl Reconciler<'_, '_> {
             Some(_) | None => "no ingress node has checked it; see 'shoal route ls'".to_owned(),
         };
         Some((*self.observations.running.get(&task.id)?, cause))
-    }
-
-    /// Stops the task at `position` if its version is no longer wanted and its predecessor still serves, as after a
-    /// rollback. Returns whether it did.
-    pub(super) fn withdraw_outdated(&mut self, slot: &mut Slot, position: usize) -> bool {
-        if self.mode.is_job() || self.desired.matches(&slot.tasks[position]) {
-            return false;
-        }
-
-        // Without a guard, a running task is as good as its predecessor, unless that one has the desired version.
-        let older = &slot.tasks[position + 1..];
-        let has_better = older
-            .iter()
-            .any(|task| self.serves(task) && (self.guard.is_some() || self.desired.matches(task)));
-        if has_better {
-            self.withdraw(slot, position, "");
-        }
-        has_better
-    }
-
-    /// Stops the task at `position`, and returns the slot to its predecessor.
-    fn withdraw(&mut self, slot: &mut Slot, position: usize, note: &str) {
-        let state = self.state(&slot.tasks[position]);
-        self.shut_down(slot, position, state, note);
-        if let Some(&older) = current_positions(slot, position).first() {
-            reinstate(slot, older);
-        }
-        self.needs_another_round = true;
     }
 }

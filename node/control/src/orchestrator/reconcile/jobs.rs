@@ -10,8 +10,7 @@ use shoal_protocol::record::SlotName;
 use shoal_protocol::value::{Slot, SlotTask};
 
 use super::{Reconciler, replicas};
-use crate::orchestrator::slot::{self, should_run};
-use crate::orchestrator::{SLOTS_CREATED_MAX, is_complete, names_in_use};
+use crate::orchestrator::{Reason, SLOTS_CREATED_MAX, is_complete, names_in_use, slot};
 
 impl Reconciler<'_, '_> {
     /// Chooses the slots of a replicated job that get a task now: the lowest ones that are not done, up to the limit of
@@ -68,27 +67,21 @@ impl Reconciler<'_, '_> {
 
     fn stop_obsolete_tasks_in(&mut self, slot: &mut Slot) {
         let done = slot.tasks.iter().position(|task| self.is_done(task));
-        for position in 0..slot.tasks.len() {
-            let task = &slot.tasks[position];
+        for position in slot::current_positions(slot, 0) {
+            let is_of_past_run =
+                slot.tasks[position].index != self.desired.index || self.desired.is_idle;
             if Some(position) == done {
-                // The slot records the completion, so that it is still known once the node's report is gone.
-                if should_run(task) || task.last_seen != Some(TaskState::Complete) {
-                    self.shut_down(slot, position, Some(TaskState::Complete), "");
-                }
-                continue;
-            }
-
-            let is_obsolete =
-                done.is_some() || task.index != self.desired.index || self.desired.is_idle;
-            if should_run(task) && is_obsolete {
-                let state = self.state(task);
-                self.shut_down(slot, position, state, "");
+                self.stop(slot, position, Reason::Exited);
+            } else if done.is_some() || is_of_past_run {
+                self.stop(slot, position, Reason::JobOver);
             }
         }
 
-        // Tasks that never had a node are not kept as history.
-        slot.tasks
-            .retain(|task| should_run(task) || task.node.is_some());
+        // The slot records the completion, so that it is still known once the node's report is gone.
+        if let Some(done) = done {
+            slot.tasks[done].last_seen = Some(TaskState::Complete);
+        }
+        slot::forget_unplaced(slot);
     }
 
     /// Returns whether a slot of a job needs no further task: its work is done, or it failed and should not be retried.

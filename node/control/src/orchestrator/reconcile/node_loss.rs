@@ -14,7 +14,23 @@ use crate::orchestrator::{has_ended, is_lost};
 /// Deadline for nodes that are waited for without a timeout.
 const NEVER: Time = Time(u64::MAX);
 
+/// Time for which a node has to be back before its reports count. Until then they may be from before a reboot.
+const REPORTS_TRUSTED_AFTER: Duration = Duration::from_secs(2);
+
 impl Reconciler<'_, '_> {
+    /// Returns whether the report on a task shows what it does now. If its node has only just returned, schedules
+    /// another plan.
+    pub(super) fn is_report_current(&self, task: &SlotTask) -> bool {
+        let Some(node) = self.node_of(task) else {
+            return false;
+        };
+        node.ready
+            && !node.suspect
+            && node
+                .alive_since
+                .is_none_or(|since| self.is_due(since + REPORTS_TRUSTED_AFTER))
+    }
+
     /// Returns whether the node of a task is lost and no longer waited for.
     pub(super) fn is_abandoned(&self, task: &SlotTask) -> bool {
         is_lost(task, self.cluster) && self.task_wait_deadline(task).is_none()
@@ -63,7 +79,7 @@ impl Reconciler<'_, '_> {
     }
 
     /// Schedules another plan for the time at which the wait for a lost node ends.
-    pub(super) fn schedule_wait_deadline(&mut self) {
+    pub(super) fn schedule_wait_deadline(&self) {
         let tasks = self.input.slots.values().flat_map(|slot| slot.tasks.iter());
         // A task without a node may wait for the home of its slot.
         let homes = self.input.slots.values().filter_map(|slot| slot.home);

@@ -8,7 +8,7 @@ use shoal_protocol::{NodeId, TaskState};
 
 use super::Reconciler;
 use crate::orchestrator::{
-    SLOTS_CREATED_MAX, is_lost, names_in_use, occupies, reported_state, slot,
+    Reason, SLOTS_CREATED_MAX, is_lost, names_in_use, occupies, reported_state, slot,
 };
 use crate::scheduler::Node;
 
@@ -51,8 +51,8 @@ pub(super) fn discard(reconciler: &mut Reconciler<'_, '_>, name: SlotName) {
         return;
     };
 
-    for task in &slot.tasks {
-        reconciler.release_resources(&slot, task);
+    for position in slot::current_positions(&slot, 0) {
+        reconciler.stop(&mut slot, position, Reason::Surplus);
     }
     slot::discard(&mut slot, |task| reconciler.runs_nowhere(task));
     reconciler.slots.insert(name, slot);
@@ -91,7 +91,7 @@ pub(super) fn staying_and_leaving(
 
             let stays = head == Some(position)
                 && !reconciler.is_abandoned(task)
-                && reconciler.eviction_reason(task).is_none()
+                && reconciler.eviction(task).is_none()
                 && reconciler.desired.matches(task);
             let counts = if stays { &mut staying } else { &mut leaving };
             *counts.entry(node).or_default() += 1;

@@ -8,9 +8,10 @@ use shoal_protocol::value::Slot;
 
 use super::Reconciler;
 use crate::backoff;
+use crate::orchestrator::fate::Reason;
 use crate::orchestrator::restart_policy::{self, Attempts};
 use crate::orchestrator::slot::{
-    KeepUntil, follows_an_ended_task, is_held_back, reinstate, should_run,
+    current_positions, follows_an_ended_task, is_held_back, reinstate, should_run,
 };
 
 /// Initial backoff of a slot after a node rejected its task. It doubles with each consecutive rejection, up to
@@ -20,13 +21,17 @@ const REJECTED_DELAY_MAX: Duration = Duration::from_secs(30);
 
 impl Reconciler<'_, '_> {
     /// Restarts the ended task at `position` once its delay is over, or keeps it as history if the policy forbids that.
-    pub(super) fn reconcile_ended(
+    pub(super) fn restart(
         &mut self,
         name: SlotName,
         slot: &mut Slot,
         position: usize,
-        state: TaskState,
+        reason: Reason,
     ) {
+        let Some(state) = self.state(&slot.tasks[position]) else {
+            return;
+        };
+
         let now = self.input.now.time;
         let task = &slot.tasks[position];
         let ended = self
@@ -46,8 +51,10 @@ impl Reconciler<'_, '_> {
         if !is_rejected && !self.may_restart(name, slot, position, state) {
             // Shutting the task down finishes the slot, which is too early while an older task is still wanted.
             if !has_older_task {
-                self.stop_predecessors(slot, position, |_, _| true);
-                self.shut_down(slot, position, Some(state), &note);
+                for lost in current_positions(slot, position + 1) {
+                    self.stop(slot, lost, Reason::NodeLost);
+                }
+                self.stop(slot, position, reason);
                 self.needs_another_round |= self.mode.is_job(); // another slot gets its turn
             }
             return;
@@ -61,8 +68,7 @@ impl Reconciler<'_, '_> {
         // A failing node may report its tasks as ended just before it disappears. The tasks are not to blame, so the
         // restart delay does not apply to them.
         let ended_with_node = !is_rejected && self.is_abandoned(&slot.tasks[position]);
-        if now < ended + delay && !ended_with_node {
-            self.wake_at(ended + delay);
+        if !ended_with_node && !self.is_due(ended + delay) {
             return;
         }
         if self.node_takes_no_tasks(name) || (!self.starts_first && self.is_stopping(slot)) {
@@ -76,14 +82,14 @@ impl Reconciler<'_, '_> {
                 .note_restart(name, slot.tasks[position].index, now);
         }
         let was_held_back = is_held_back(&slot.tasks[position]);
-        self.shut_down(slot, position, Some(state), &note);
+        self.stop(slot, position, reason);
 
         // No new task is needed if an older one of the slot can stay.
         let staying = slot.tasks.iter().position(|task| {
-            should_run(task) && !self.is_abandoned(task) && self.eviction_reason(task).is_none()
+            should_run(task) && !self.is_abandoned(task) && self.eviction(task).is_none()
         });
         let Some(staying) = staying else {
-            return self.replace(name, slot, "", KeepUntil::Now);
+            return self.replace(name, slot, self.stops_first(slot));
         };
 
         let was_update =
@@ -106,7 +112,7 @@ impl Reconciler<'_, '_> {
     /// A failed update returns to the previous version. That does not help in a slot where the previous version had
     /// failed too, so there the new one gets the attempts of the restart policy, as in Swarm. Unlimited attempts would
     /// never lead to a verdict.
-    pub(super) fn is_on_trial(
+    pub(super) fn has_attempts_left(
         &self,
         name: SlotName,
         slot: &Slot,

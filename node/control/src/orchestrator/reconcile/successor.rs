@@ -1,5 +1,4 @@
-//! Prepares a task's successor while the task still runs: decides where the successor is placed, and when the
-//! predecessor stops.
+//! Chooses the node of a slot's next task, and counts the resources that it shares with its predecessor.
 //!
 //! In stop-first order a successor is *held back*: it is created with the desired state `ready`. Its node pulls the
 //! image, checks what the container needs and creates it. Only then is the predecessor shut down, and the successor
@@ -18,8 +17,8 @@ use shoal_protocol::{NodeId, TaskState};
 use super::{Reconciler, replicas};
 use crate::orchestrator::slot::{is_held_back, should_run};
 use crate::orchestrator::usage::resources_of;
-use crate::orchestrator::{is_lost, occupies, template_of};
-use crate::scheduler::{self, Placed, Placer, Request, TaskResources};
+use crate::orchestrator::{occupies, template_of};
+use crate::scheduler::{self, Placed, Placer, Refusals, Request, TaskResources};
 
 /// A task whose resources pass to its held-back successor.
 struct Predecessor {
@@ -44,23 +43,6 @@ impl Predecessor {
 }
 
 impl Reconciler<'_, '_> {
-    /// Returns whether a task that will be replaced keeps running for now: until its successor runs or, in stop-first
-    /// order, until the successor is ready.
-    pub(super) fn keeps_running(&self, task: &SlotTask) -> bool {
-        if self.state(task) != Some(TaskState::Running)
-            || self.is_abandoned(task)
-            || self.is_superseded(task)
-        {
-            return false;
-        }
-
-        match self.volume_copy_target(task) {
-            Some(to) if task.node == Some(to) => false, // its successor has to wait for the backup
-            Some(_) => self.prepares,
-            None => self.starts_first || self.prepares,
-        }
-    }
-
     /// Returns whether a running task has to stop before its successor starts.
     pub(super) fn stops_first(&self, slot: &Slot) -> bool {
         // A move or backup of a volume waits for the task to stop, so it overrides start-first.
@@ -93,57 +75,37 @@ impl Reconciler<'_, '_> {
     }
 
     /// Returns the other task of a held-back task's slot on the same node. The two share their resources.
-    pub(super) fn colocated_task<'s>(
-        &self,
-        slot: &'s Slot,
-        held: &SlotTask,
-    ) -> Option<&'s SlotTask> {
+    fn colocated_task<'s>(&self, slot: &'s Slot, held: &SlotTask) -> Option<&'s SlotTask> {
         slot.tasks.iter().find(|task| {
             task.id != held.id && task.node == held.node && occupies(task, self.report(task))
         })
     }
 
-    /// Stops the predecessors of a held-back task once it is ready, and starts it once they have ended.
-    pub(super) fn reconcile_held_back(&mut self, slot: &mut Slot, position: usize) {
-        let task = &slot.tasks[position];
-        let state = self.state(task);
-        // The successor is no longer needed if an older task may stay after all, as after a rollback.
-        let is_redundant = slot.tasks[position + 1..]
-            .iter()
-            .any(|other| self.serves(other) && self.desired.matches(other));
-        let eviction = if is_lost(task, self.cluster) {
-            Some("its node failed")
-        } else {
-            self.eviction_reason(task)
+    /// Releases the resources of a task that is about to stop, if its node has not reported the task yet.
+    pub(super) fn release_resources(&mut self, slot: &Slot, task: &SlotTask) {
+        let Some(node) = task.node else {
+            return;
         };
-        if is_redundant || eviction.is_some() {
-            self.shut_down(slot, position, state, eviction.unwrap_or_default());
-            self.needs_another_round = true;
+        if !should_run(task) || self.state(task).is_some() {
             return;
         }
 
-        if state >= Some(TaskState::Ready) {
-            self.stop_predecessors(slot, position, |_, _| true);
+        let reservations = reservations_of(task);
+        let resources = resources_of(task, &reservations);
+        if is_held_back(task)
+            && let Some(other) = self.colocated_task(slot, task)
+        {
+            // The two were counted as one, and the other task still needs its part.
+            let other_reservations = reservations_of(other);
+            let kept = resources_of(other, &other_reservations);
+            self.cluster.vacate_extra(node, resources, kept);
+        } else {
+            self.cluster.vacate(node, self.input.service, resources);
         }
-        if !self.has_other_live_task(slot, position) {
-            slot.tasks[position].desired = TaskState::Running;
-            self.needs_another_round = true;
-        }
-    }
 
-    /// Sets a note on the tasks that should leave their node but keep running because their successor cannot start.
-    pub(super) fn note_blocked_eviction(&self, slot: &mut Slot, position: usize, why: &str) {
-        for task in &mut slot.tasks[position + 1..] {
-            if should_run(task)
-                && let Some(reason) = self.eviction_reason(task)
-                && self.keeps_running(task)
-            {
-                let note = format!("{reason}, but its successor cannot start: {why}");
-                if task.note != note {
-                    task.note = note;
-                }
-            }
-        }
+        // The placer has ranked the nodes by the former counts.
+        self.placer = None;
+        self.needs_another_round = true;
     }
 
     /// Returns whether a task stops first if its successor fits nowhere beside it.
@@ -252,6 +214,51 @@ impl Reconciler<'_, '_> {
         }
     }
 
+    /// Returns the node on which the next task of a slot has to start, or `None` if the scheduler is free to choose.
+    /// Returns an error with the reason if the task has to wait.
+    fn required_node(&self, name: SlotName, slot: &Slot) -> Result<Option<NodeId>, String> {
+        if let Some(target) = self.rebalance_target(slot) {
+            return target.map(Some);
+        }
+
+        let chosen = match name {
+            SlotName::Replica(_) => self.replica_node(name, slot)?,
+            SlotName::Node(id) => match self.request.refusal(id, self.cluster) {
+                Some(filter) => return Err(Refusals::from(filter).to_string()),
+                None => Some(id),
+            },
+        };
+        self.wait_for_backup(name, chosen)?;
+        Ok(chosen)
+    }
+
+    /// Returns the node to which a replica is tied. The first rule that names a node, or a reason to wait, decides.
+    fn replica_node(&self, name: SlotName, slot: &Slot) -> Result<Option<NodeId>, String> {
+        if let Some(node) = self.preferred_node(name, slot)? {
+            return Ok(Some(node));
+        }
+        if let Some(node) = self.colocated_node(name)? {
+            return Ok(Some(node));
+        }
+        self.node_with_image_volumes(name, slot)
+    }
+
+    /// Returns the node to which a rebalancing moves the running task of a slot, or why that node refuses it.
+    fn rebalance_target(&self, slot: &Slot) -> Option<Result<NodeId, String>> {
+        let moving = self.desired.moving?;
+        let is_moving = slot
+            .current()
+            .any(|task| task.id == moving.task && self.keeps_running(task));
+        if !is_moving {
+            return None;
+        }
+
+        match self.request.refusal(moving.to, self.cluster) {
+            Some(filter) => Some(Err(Refusals::from(filter).to_string())),
+            None => Some(Ok(moving.to)),
+        }
+    }
+
     /// Returns the task of a slot that keeps running until its successor is ready, and then leaves it its resources.
     fn predecessor(&self, slot: &Slot) -> Option<Predecessor> {
         let task = slot
@@ -311,5 +318,13 @@ fn placed_resources<'r>(request: &'r Request<'_>, placed: &'r Placed) -> TaskRes
         reservations: &request.reservations,
         ports: request.ports,
         generic: &placed.generic,
+    }
+}
+
+/// Returns what a task reserves; nothing if its template cannot be read.
+fn reservations_of(task: &SlotTask) -> Reservations {
+    match template_of(task) {
+        Some(template) => Reservations::clone(&template.resources.reservations),
+        None => Reservations::default(),
     }
 }

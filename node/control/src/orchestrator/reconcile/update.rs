@@ -9,7 +9,7 @@ use shoal_protocol::value::{Slot, SlotTask};
 use shoal_protocol::{NodeId, TaskId, TaskState};
 
 use super::Reconciler;
-use crate::orchestrator::slot::{self, current_positions, head, should_run};
+use crate::orchestrator::slot::{self, head, should_run};
 use crate::orchestrator::template_of;
 use crate::orchestrator::usage::resources_of;
 use crate::updater::{self, Change, Phase};
@@ -121,7 +121,7 @@ impl Reconciler<'_, '_> {
         match state {
             // The task could not be prepared, and its predecessor keeps running.
             Some(state) if state.is_terminal() && slot::is_held_back(task) => Phase::Unplaced,
-            Some(state) if self.is_on_trial(name, slot, position, state) => Phase::Replacing,
+            Some(state) if self.has_attempts_left(name, slot, position, state) => Phase::Replacing,
             Some(state) if state.is_terminal() => Phase::Settled,
             Some(TaskState::Running) if self.is_being_proved(slot, task) => Phase::Replacing,
             Some(TaskState::Running) => {
@@ -248,65 +248,9 @@ impl Reconciler<'_, '_> {
         })
     }
 
-    /// Begins to replace the task of a slot that the updater has picked. If the old task has to end before a successor
-    /// can be added, a later plan adds it.
+    /// Begins to replace the task of a slot that the updater has picked.
     fn start_update(&mut self, name: SlotName, slot: &mut Slot) {
-        if self.keep_up_to_date_task(slot) {
-            return;
-        }
-
         let stops_first = self.policy.order != UpdateOrder::StartFirst || self.stops_first(slot);
-        if !stops_first || (self.prepares && slot.current().any(|task| self.keeps_running(task))) {
-            self.keep_one(slot);
-            self.add_task(name, slot, stops_first);
-            return;
-        }
-
-        for position in current_positions(slot, 0) {
-            self.shut_down(slot, position, None, "");
-        }
-        if !self.is_stopping(slot) {
-            self.add_task(name, slot, stops_first);
-        }
-    }
-
-    /// If a serving task already runs the desired version, keeps it and stops all others. This happens when an update
-    /// is rolled back before it replaced the task. Returns whether there was such a task.
-    fn keep_up_to_date_task(&mut self, slot: &mut Slot) -> bool {
-        let kept = slot
-            .tasks
-            .iter()
-            .position(|task| self.serves(task) && self.desired.matches(task));
-        if kept.is_none() {
-            return false;
-        }
-
-        self.stop_others(slot, kept);
-        true
-    }
-
-    /// Returns whether a task should run, does run, and does not have to leave its node.
-    pub(super) fn serves(&self, task: &SlotTask) -> bool {
-        let runs = self.state(task) == Some(TaskState::Running) && !self.is_abandoned(task);
-        should_run(task) && runs && self.eviction_reason(task).is_none()
-    }
-
-    /// Stops all tasks except one running task, which continues until the next one runs or is ready. Overlapping
-    /// updates would otherwise accumulate tasks.
-    fn keep_one(&mut self, slot: &mut Slot) {
-        let kept = slot
-            .tasks
-            .iter()
-            .position(|task| should_run(task) && (self.serves(task) || self.keeps_running(task)));
-        self.stop_others(slot, kept);
-    }
-
-    fn stop_others(&mut self, slot: &mut Slot, kept: Option<usize>) {
-        for position in current_positions(slot, 0) {
-            if Some(position) != kept {
-                let state = self.state(&slot.tasks[position]);
-                self.shut_down(slot, position, state, "");
-            }
-        }
+        self.replace(name, slot, stops_first);
     }
 }

@@ -224,20 +224,25 @@ fn a_task_stops_first_where_two_do_not_fit_unless_the_user_has_chosen_the_order(
 }
 
 #[test]
-fn a_task_that_writes_to_data_is_not_stopped_for_a_slow_start() {
-    let mounts = r#""Mounts":[{"Type":"volume","Source":"data","Target":"/data"}],"Image""#;
-    let version = |image| guarded(1, image, "").replace(r#""Image""#, mounts);
-    let mut world = World::new(1, &version("a"));
-    world.keeps_data = true;
-    world.settle();
-    world.verdicts = Some(Verdicts::new());
-    world.set(&version("b"));
-    world.settle();
+fn a_task_that_writes_to_data_is_stopped_for_a_slow_start_only_if_the_user_asked_for_the_guard() {
+    for (implied, want) in [
+        ("true", UpdateState::Completed),
+        ("only", UpdateState::RollbackStarted),
+    ] {
+        let labels = format!(r#""{implied}","shoal.image-volumes":"keep""#);
+        let version = |image| guarded(1, image, "").replace(r#""true""#, &labels);
+        let mut world = World::new(1, &version("a"));
+        world.keep_image_volume(1, true);
+        world.settle();
+        world.verdicts = Some(Verdicts::new());
+        world.set(&version("b"));
+        world.settle();
+        assert_eq!(world.images(), ["b"], "the old task stops first");
 
-    world.judge(&Verdict::Waiting("status 503".into()));
-    world.after(600);
-    assert_eq!(world.images(), ["b"]);
-    assert_eq!(world.update_state(), Some(UpdateState::Completed));
+        world.judge(&Verdict::Waiting("status 503".into()));
+        world.after(600);
+        assert_eq!(world.update_state(), Some(want), "{implied}");
+    }
 }
 
 #[test]

@@ -4,8 +4,8 @@ use shoal_protocol::NodeId;
 use shoal_protocol::record::SlotName;
 use shoal_protocol::value::{ImpairmentKind, Slot, SlotTask};
 
-use super::Reconciler;
-use crate::orchestrator::slot::{KeepUntil, current_positions};
+use super::{KeepUntil, Reconciler};
+use crate::orchestrator::slot::current_positions;
 use crate::orchestrator::template_of;
 use crate::scheduler::{Refusals, Request};
 

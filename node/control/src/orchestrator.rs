@@ -30,11 +30,7 @@ use crate::allocator;
 use crate::guard::Verdicts;
 use crate::scheduler::{Cluster, Node, Request};
 
-#[cfg(feature = "long")]
-mod compare;
 mod fate;
-#[cfg(feature = "long")]
-mod legacy;
 mod observations;
 mod reconcile;
 pub mod restart_policy;
@@ -272,9 +268,6 @@ pub fn reconcile(
     ids: &mut dyn FnMut() -> TaskId,
 ) -> Plan {
     match input.desired {
-        #[cfg(feature = "long")]
-        Some(desired) => compare::both(input, desired, cluster, observations, ids),
-        #[cfg(not(feature = "long"))]
         Some(desired) => Reconciler::new(input, desired, cluster, observations, ids).run(),
         None => remove(input, cluster),
     }

@@ -56,6 +56,8 @@ pub struct Node {
     pub failed_since: Option<Time>,
     /// Time since which this manager has seen the node alive without a failure.
     pub alive_since: Option<Time>,
+    /// The current time by the node's clock, with which it dates its reports.
+    pub clock: Option<WallTime>,
     /// Set if the node reports that it cannot work, so that it gets no new tasks and its stateless ones move.
     pub unfit: Option<ImpairmentKind>,
     /// True if the node is used although it reports a fault, because most nodes do. It ranks last.
@@ -146,7 +148,7 @@ impl Default for Node {
             suspect: false,
             failed: false,
             failed_since: None,
-            alive_since: None,
+            alive_since: None, clock: None,
             unfit: None,
             is_last_resort: false,
             joined: WallTime(0),

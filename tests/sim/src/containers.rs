@@ -41,6 +41,8 @@ pub(crate) struct Container {
     pub(crate) state: State,
     /// Number of the container on this machine. After a power failure a task gets a new container, with a new number.
     pub(crate) number: usize,
+    /// Time of the start, by the machine's clock.
+    started: WallTime,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -117,7 +119,7 @@ impl Container {
             container_id: self.plan.task.to_string(),
             pid: 1,
             address: Some(IpAddr::V4(Ipv4Addr::LOCALHOST)),
-            started: WallTime(1),
+            started: self.started,
             health: self.plan.spec.healthcheck.is_some().then_some(health),
             keeps_data: self.named_volume().is_some(),
             unnamed_volumes: self
@@ -232,6 +234,7 @@ impl Sim {
                 plan,
                 state: State::Created,
                 number: host.containers_created,
+                started: WallTime(0),
             }
         });
 
@@ -248,6 +251,7 @@ impl Sim {
 
     /// Starts a container, and queues its health reports and its exit. The daemon hears of the start after `delay`.
     fn start_container(&mut self, index: usize, task: TaskId, delay: Duration) -> DriverReport {
+        let wall = self.hosts[index].clock(self.now()).wall;
         let Some(container) = self.hosts[index].containers.get_mut(&task) else {
             let error = "no such container".to_owned();
             return DriverReport::Failed { error };
@@ -259,6 +263,7 @@ impl Sim {
         }
 
         container.state = State::Running { since: self.now };
+        container.started = wall;
         let running = container.as_running(HealthStatus::Starting);
         self.check_start(index, task);
 

@@ -1,5 +1,7 @@
-//! The observations that a lease holder has made about one service since it acquired the lease. They are never stored,
-//! and losing them does no harm.
+//! The observations that a lease holder has made about one service since it acquired the lease.
+//!
+//! A new holder recovers the times on which an update's deadlines depend. Restart delays and the failures of nodes
+//! start again with it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -24,6 +26,8 @@ const RESTARTS_MAX: usize = 1_000;
 /// A holder's observations of one service. They are kept from plan to plan and dropped with the lease.
 #[derive(Debug, Clone, Default)]
 pub struct Observations {
+    /// True once the times from before this holder have been recovered.
+    pub(super) is_recovered: bool,
     /// Time at which each task was first seen running.
     pub(super) running: BTreeMap<TaskId, Time>,
     /// Time at which each new task of a guarded update was first seen starting.

@@ -189,6 +189,7 @@ impl World {
     fn count(&mut self) {
         for node in self.cluster.nodes.values_mut() {
             node.usage = Usage::default();
+ node.clock = Some(self.now.wall);
         }
         self.cluster = Cluster::new(std::mem::take(&mut self.cluster.nodes));
         for slot in self.slots.values() {
@@ -231,10 +232,14 @@ impl World {
                 String::new()
             };
             let keeps_data = self.keeps_data && state != TaskState::Ready;
+            let since = match self.reports.get(&(node, task.id)) {
+                Some(report) if report.state == state => report.since,
+                Some(_) | None => self.now.wall,
+            };
             self.reports.insert(
                 (node, task.id),
                 TaskReport {
-                    keeps_data,
+                    keeps_data, since,
                     ..report(state, &error)
                 },
             );
@@ -341,8 +346,7 @@ impl World {
         let slot = &self.slots[&SlotName::Replica(number)];
         let task = slot.current().find(|task| task.node.is_some()).unwrap();
         let ended = TaskReport {
-            keeps_data: self.keeps_data,
-            ..report(state, error)
+keeps_data: self.keeps_data, since: self.now.wall, ..report(state, error)
         };
         self.reports.insert((task.node.unwrap(), task.id), ended);
     }

@@ -13,6 +13,7 @@ use shoal_protocol::write::{CredentialsChange, Write};
 use shoal_protocol::{Key, NodeId, Now, ServiceId, TaskId, Time};
 
 use super::writer::ShardWriter;
+use crate::clock_skew::ClockSkew;
 use crate::core::leadership::Leadership;
 use crate::core::membership::nodes::Nodes;
 use crate::core::outbox::Outbox;
@@ -88,7 +89,7 @@ impl Planner {
         &mut self,
         leadership: &mut Leadership,
         replica: &mut Replica,
-        nodes: &Nodes,
+        (nodes, clocks): (&Nodes, &ClockSkew),
         random: &mut StdRng,
         outbox: &mut Outbox,
         now: Now,
@@ -113,6 +114,10 @@ impl Planner {
         // All plans share one view of the nodes' resources, so each sees what the earlier ones have placed.
         let waits_for_data = store.waits_for_data();
         let mut cluster = cluster(store, nodes);
+        for (id, node) in &mut cluster.nodes {
+            node.clock = Some(clocks.time_of(*id, now.wall));
+        }
+
         for (service, epoch) in services {
             let lease = LeaseId::of_service(service);
             let name = replica

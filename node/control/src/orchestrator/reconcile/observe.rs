@@ -13,11 +13,62 @@ use crate::orchestrator::{is_lost, slot};
 impl Reconciler<'_, '_> {
     /// Records when tasks were first seen running or ended, and counts failures.
     pub(super) fn observe(&mut self) {
+        if !self.observations.is_recovered && self.input.records_decisions {
+            for slot in self.input.slots.values() {
+                self.recover_times(slot);
+            }
+        }
+        self.observations.is_recovered = true;
+
         self.schedule_wait_deadline();
         for (&name, slot) in self.input.slots {
             for position in slot::current_positions(slot, 0) {
                 self.observe_task(name, slot, position);
             }
+        }
+    }
+
+    /// Dates the states of a slot's tasks from their reports, so that deadlines continue under a new holder. Only
+    /// differences on one node's clock are used.
+    fn recover_times(&mut self, slot: &Slot) {
+        let now = self.input.now.time;
+        for task in slot.current() {
+            let clock = self.node_of(task).and_then(|node| node.clock);
+            let (Some(clock), Some(report)) = (clock, self.report(task)) else {
+                continue;
+            };
+            if !self.is_report_current(task) {
+                continue;
+            }
+
+            let since = now - clock.since(report.since);
+            if report.state == TaskState::Starting {
+                self.observations.starting.insert(task.id, since);
+            }
+            if report.state != TaskState::Running {
+                continue;
+            }
+
+            self.observations.running.insert(task.id, since);
+            if let Some((id, passed)) = slot.passed && id == task.id {
+                let passed = now - clock.since(passed);
+                self.observations.passed.insert(id, passed.max(since));
+            }
+        }
+    }
+
+    /// Stores when the newest task of a slot has passed its guard, which no report shows.
+    pub(super) fn remember_pass(&self, slot: &mut Slot) {
+        let Some(task) = slot.current().next() else {
+            return;
+        };
+        let is_known = slot.passed.is_some_and(|(id, _)| id == task.id);
+        if !is_known
+            && self.input.records_decisions
+            && self.observations.passed.contains_key(&task.id)
+            && let Some(clock) = self.node_of(task).and_then(|node| node.clock)
+        {
+            slot.passed = Some((task.id, clock));
         }
     }
 

@@ -192,16 +192,44 @@ fn a_newer_version_replaces_the_unproven_canary_and_not_the_old_task() {
 }
 
 #[test]
-fn a_new_lease_holder_watches_the_canary_again() {
+fn the_canary_period_continues_under_a_new_lease_holder() {
+    let mut world = with_canary(1);
+    world.after(40);
+    world.judge(&Verdict::Passed);
+    world.after(20);
+
+    world.memory = Observations::default();
+    world.after(9);
+    assert_eq!(world.images(), ["b", "a"]);
+    world.after(1);
+    assert_eq!(world.update_state(), Some(UpdateState::Completed));
+}
+
+#[test]
+fn the_start_timeout_continues_under_each_new_lease_holder() {
+    for (state, error) in [(TaskState::Starting, "listens on no port"), (TaskState::Running, "")] {
+        let mut world = with_canary(1);
+        world.end(1, state, error);
+        for seconds in [0, 50, 39, 1] {
+            assert_eq!(world.update_state(), Some(UpdateState::Updating));
+            world.pass(seconds * SECOND);
+            world.memory = Observations::default();
+            world.plan();
+        }
+        assert_eq!(world.update_state(), Some(UpdateState::RollbackStarted));
+    }
+}
+
+#[test]
+fn a_new_lease_holder_does_not_count_the_time_for_which_the_canary_was_out_of_sight() {
     let mut world = with_canary(1);
     world.judge(&Verdict::Passed);
-    world.after(29);
-    world.memory = Observations::default();
-    world.after(2);
-    assert_eq!(world.images(), ["b", "a"]);
+    let node = world.current()[0].1.node.unwrap();
+    world.cluster.nodes.get_mut(&node).unwrap().suspect = true;
 
-    world.after(30);
-    assert_eq!(world.update_state(), Some(UpdateState::Completed));
+    world.memory = Observations::default();
+    world.after(60);
+    assert_eq!(world.images(), ["b", "a"]);
 }
 
 #[test]

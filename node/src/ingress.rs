@@ -585,6 +585,7 @@ fn host_route(here: NodeId, address: Option<IpAddr>, target: SocketAddr) -> Rout
         address: target.ip(),
         port: target.port(),
         suspect: false,
+        is_serving: true,
     };
 
     Route {

@@ -427,6 +427,7 @@ mod tests {
             address: [10, 0, 0, 9].into(),
             port: 53,
             suspect: true,
+            is_serving: true,
         };
         let route = Route {
             service: ServiceId(1),

@@ -1,9 +1,8 @@
-//! The state of a guarded update that both the orchestrator and the routing table need: whether one is in progress,
+//! The state of a guarded update that both the orchestrator and the endpoints need: whether one is in progress,
 //! and the verdicts of the ingress nodes on its tasks.
 
 use std::collections::BTreeMap;
 
-use shoal_protocol::spec::ServiceSpec;
 use shoal_protocol::value::{UpdateState, Verdict};
 use shoal_protocol::{Level, ServiceId, TaskId};
 
@@ -15,11 +14,7 @@ pub type Verdicts = BTreeMap<TaskId, Verdict>;
 
 /// Returns the verdicts on the new tasks of a service, or `None` unless they are being judged by their responses.
 pub fn verdicts(service: ServiceId, store: &Store) -> Option<Verdicts> {
-    let object = store.service(service)?;
-    let state = object.progress_of_update(store.progress(service))?.state;
-    let is_undecided = matches!(state, UpdateState::Updating | UpdateState::RollbackStarted);
-    // A rollback is not guarded, as there is nothing further to go back to.
-    if !is_undecided || object.rolled_back || !is_judged(store.service_spec(service)?, store) {
+    if !is_judging(service, store) {
         return None;
     }
 
@@ -41,9 +36,24 @@ pub fn verdicts(service: ServiceId, store: &Store) -> Option<Verdicts> {
     Some(verdicts)
 }
 
-/// Returns whether the updates of a service are judged by its responses.
-fn is_judged(spec: &ServiceSpec, store: &Store) -> bool {
-    store.level() >= Level::GUARDED_UPDATES
+/// Returns whether a service has an update in progress that is judged by its responses.
+pub(crate) fn is_judging(service: ServiceId, store: &Store) -> bool {
+    let (Some(object), Some(spec)) = (store.service(service), store.service_spec(service)) else {
+        return false;
+    };
+    let is_undecided = object
+        .progress_of_update(store.progress(service))
+        .is_some_and(|progress| {
+            matches!(
+                progress.state,
+                UpdateState::Updating | UpdateState::RollbackStarted
+            )
+        });
+
+    // A rollback is not guarded, as there is nothing further to go back to.
+    is_undecided
+        && !object.rolled_back
+        && store.level() >= Level::GUARDED_UPDATES
         && spec.guard().is_some()
         && !routes_of(spec, store).is_empty()
 }

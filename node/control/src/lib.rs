@@ -17,6 +17,7 @@ pub mod data;
 pub mod dialer;
 pub mod discovery;
 pub mod drain;
+mod endpoints;
 pub mod faults;
 pub mod findings;
 pub mod fitness;

@@ -56,7 +56,7 @@ impl Balancer {
         let untried: Vec<_> = route
             .backends
             .iter()
-            .filter(|(task, _)| !tried.contains(task))
+            .filter(|(task, backend)| backend.is_serving && !tried.contains(task))
             .collect();
 
         let describe = |&(&task, backend): &(&TaskId, &Backend)| {

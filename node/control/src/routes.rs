@@ -8,15 +8,17 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use shoal_balancer::Role;
 use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::node_loss::OnNodeLoss;
 use shoal_protocol::spec::{
     NodeNetwork, PortConfig, PortSettings, PublishMode, PublishedPort, Transport,
 };
-use shoal_protocol::value::{Slot, SlotTask, TaskReport};
+use shoal_protocol::value::{Slot, SlotTask};
 use shoal_protocol::{NodeId, ServiceId, TaskId, TaskState};
 
 use crate::data::class;
+use crate::endpoints::{self, Endpoint, Readiness};
 use crate::store::Store;
 use crate::view::Health;
 
@@ -49,12 +51,29 @@ pub struct Backend {
     pub port: u16,
     /// True if the node is suspect; the backend is then used only if no other one is left.
     pub suspect: bool,
+    /// False if the task is held back or in reserve. It then keeps its connections and flows, but gets no new ones.
+    pub is_serving: bool,
+}
+
+impl Backend {
+    pub(crate) fn new(service_name: &str, endpoint: &Endpoint<'_>, port: u16) -> Self {
+        Self {
+            name: format!("{service_name}.{}", endpoint.slot).into(),
+            node: endpoint.node,
+            address: endpoint.address,
+            port,
+            suspect: matches!(
+                endpoint.readiness,
+                Readiness::Suspect | Readiness::Restarting
+            ),
+            is_serving: endpoint.role == Role::Serving,
+        }
+    }
 }
 
 /// Returns the routes of all published ports.
 ///
-/// Backends are tasks that should run and are reported running with an address, on nodes that are not down. A
-/// service without backends still has its routes: the ingress listens and refuses connections. Two services can only
+/// A service without backends still has its routes: the ingress listens and refuses connections. Two services can only
 /// have the same port while a conflict is being resolved; the one with the lower ID gets it then.
 pub fn route_table(store: &Store, health: impl Fn(NodeId) -> Health) -> RouteTable {
     let mut table = RouteTable::new();
@@ -129,7 +148,7 @@ fn add_routes(
     }
 }
 
-/// Adds each serving task of a service to the routes of all its `ports`.
+/// Adds each healthy endpoint of a service to the routes of all its `ports`.
 fn add_backends(
     routes: &mut RouteTable,
     service: ServiceId,
@@ -138,30 +157,14 @@ fn add_backends(
     store: &Store,
     health: &impl Fn(NodeId) -> Health,
 ) {
-    for (number, slot) in store.slots(service) {
-        let name: Arc<str> = format!("{service_name}.{number}").into();
-        for task in &slot.tasks {
-            if task.desired != TaskState::Running {
-                continue;
-            }
-            let Some((node, report, suspect)) = reachable(task, store, health) else {
-                continue;
-            };
-            let Some(address) = report.address else {
-                continue;
-            };
-
-            for port in ports {
-                let backend = Backend {
-                    name: name.clone(),
-                    node,
-                    address,
-                    port: target_port(task, port),
-                    suspect,
-                };
-                if let Some(route) = routes.get_mut(&port.published()) {
-                    route.backends.insert(task.id, backend);
-                }
+    for endpoint in endpoints::of_service(service, store, health) {
+        if endpoint.readiness == Readiness::Starting {
+            continue;
+        }
+        for port in ports {
+            let backend = Backend::new(service_name, &endpoint, target_port(endpoint.task, port));
+            if let Some(route) = routes.get_mut(&port.published()) {
+                route.backends.insert(endpoint.task.id, backend);
             }
         }
     }
@@ -218,30 +221,6 @@ fn is_routed(port: &PortConfig) -> bool {
         Transport::Sctp => false,
     };
     port.publish_mode == PublishMode::Ingress && is_forwarded && port.published_port != 0
-}
-
-/// Returns the node and the report of a task that serves, and whether the node is suspect. Returns `None` if the task
-/// does not serve.
-pub(crate) fn reachable<'a>(
-    task: &SlotTask,
-    store: &'a Store,
-    health: impl Fn(NodeId) -> Health,
-) -> Option<(NodeId, &'a TaskReport, bool)> {
-    let node = task.node?;
-    let report = store.report(node, task.id)?;
-    // An unhealthy task has no address.
-    if report.state != TaskState::Running || report.address.is_none() {
-        return None;
-    }
-
-    match health(node) {
-        // A node that has not responded yet, or that is restarting, may still serve, but the balancer prefers others.
-        Health::Unknown | Health::Suspect | Health::Restarting { .. } | Health::Incompatible => {
-            Some((node, report, true))
-        }
-        Health::Alive => Some((node, report, false)),
-        Health::Failed | Health::Left => None,
-    }
 }
 
 /// Returns the container port behind a published port. During an update, older tasks still listen on the port of their

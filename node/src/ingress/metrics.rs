@@ -370,6 +370,7 @@ pub(crate) fn touch(metrics: &Arc<IngressMetrics>, published: PublishedPort) {
         address: [10, 0, 0, 9].into(),
         port: 80,
         suspect: false,
+        is_serving: true,
     };
     metrics
         .port(published)

@@ -149,6 +149,7 @@ fn backend(node: NodeId, address: SocketAddr) -> Backend {
         address: address.ip(),
         port: address.port(),
         suspect: false,
+        is_serving: true,
     }
 }
 

@@ -16,6 +16,7 @@ use super::conflicts::{port_owners, port_owners_on};
 use super::declared::{Declared, front_doors, ports_of, routes_of};
 use super::isolation::{Isolation, is_lost, without_database};
 use super::rollout;
+use crate::endpoints::{self, Endpoint, Readiness};
 use crate::findings::one_line;
 use crate::routes::{Backend, expects_backend};
 use crate::store::Store;
@@ -257,66 +258,51 @@ fn upstream(
     };
     let mut ports_by_index = BTreeMap::new();
     let mut last_resort = BTreeMap::new();
+    let mut overdue = BTreeSet::new();
 
-    for (number, slot) in store.slots(id) {
-        let mut is_expected = expects_backend((id, number), slot, on_loss, store, health);
-        for task in &slot.tasks {
-            if task.desired != TaskState::Running {
-                continue;
-            }
-            let Some(node) = task.node else { continue };
-            upstream.has_lost_tasks |= is_lost(health(node));
-            if health(node).is_gone() {
-                continue;
-            }
+    let endpoints = endpoints::of_service(id, store, health);
+    for endpoint in &endpoints {
+        let Endpoint { task, report, .. } = endpoint;
+        // `former_port` parses specs, so its result is shared by all tasks with the same index.
+        let former = ports_by_index
+            .entry(task.index)
+            .or_insert_with(|| former_port(id, task, route, store));
+        let backend = Backend::new(&spec.name, endpoint, former.unwrap_or(route.port));
 
-            let Some(report) = store.report(node, task.id) else {
-                continue;
-            };
-            // An unhealthy task has no address.
-            let Some(address) = report.address else {
-                continue;
-            };
+        if TaskBlocker::parse(&report.error) == Some(TaskBlocker::NotListening) {
+            upstream.not_listening =
+                Some(format!("task {} {}", backend.name, one_line(&report.error)));
+            last_resort.insert(task.id, backend.clone());
+            overdue.insert(endpoint.slot);
+        }
 
-            // `former_port` parses specs, so its result is shared by all tasks with the same index.
-            let former = ports_by_index
-                .entry(task.index)
-                .or_insert_with(|| former_port(id, task, route, store));
-            let backend = Backend {
-                name: format!("{}.{number}", spec.name).into(),
-                node,
-                address,
-                port: former.unwrap_or(route.port),
-                suspect: health(node) != Health::Alive,
-            };
-
-            if TaskBlocker::parse(&report.error) == Some(TaskBlocker::NotListening) {
-                upstream.not_listening =
-                    Some(format!("task {} {}", backend.name, one_line(&report.error)));
-                last_resort.insert(task.id, backend.clone());
-                // The task is overdue and may never listen, so requests do not wait for its slot.
-                is_expected = false;
-            }
-            if report.state != TaskState::Running {
-                continue;
-            }
-
-            upstream.healthy += 1;
-            if matches!(health(node), Health::Restarting { .. }) {
-                // Its daemon is draining its tunnels, so new requests go elsewhere or wait.
-                is_expected = true;
-            } else {
+        match endpoint.readiness {
+            Readiness::Starting => continue,
+            // Its daemon is draining its tunnels, so new requests go elsewhere or wait.
+            Readiness::Restarting => upstream.expects_backends = true,
+            Readiness::Healthy | Readiness::Suspect => {
                 upstream.backends.insert(task.id, backend);
             }
         }
-        upstream.expects_backends |= is_expected;
+        upstream.healthy += 1;
+    }
+
+    for (name, slot) in store.slots(id) {
+        // A task that is overdue may never listen, so requests do not wait for its slot.
+        upstream.expects_backends |=
+            !overdue.contains(&name) && expects_backend((id, name), slot, on_loss, store, health);
+        let started = slot
+            .current()
+            .filter(|task| task.desired == TaskState::Running);
+        upstream.has_lost_tasks |= started
+            .filter_map(|task| task.node)
+            .any(|node| is_lost(health(node)));
     }
 
     if upstream.healthy == 0 {
         upstream.backends = last_resort;
     } else if let Some(me) = me {
-        let is_backend = |task| upstream.backends.contains_key(&task);
-        upstream.rollouts = rollout::of_service(id, store, me, health, is_backend);
+        upstream.rollouts = rollout::of_service(id, &endpoints, store, me, health);
     }
     Some(upstream)
 }

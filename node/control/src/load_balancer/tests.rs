@@ -20,6 +20,7 @@ fn route(backends: &[(u128, u128, bool)]) -> Route {
         address: IpAddr::V4(Ipv4Addr::LOCALHOST),
         port: 80,
         suspect,
+        is_serving: true,
     };
     Route {
         service: ServiceId(9),
@@ -234,4 +235,13 @@ proptest! {
             now = until;
         }
     }
+}
+
+#[test]
+fn a_backend_that_is_held_back_or_in_reserve_gets_no_new_connection() {
+    let mut route = route(&[(1, 1, false), (2, 2, true)]);
+    route.backends.get_mut(&TaskId(1)).unwrap().is_serving = false;
+
+    let shares = shares(&Balancer::default(), &route, &NONE, Time(0));
+    assert_eq!(shares, [(TaskId(2), 1000)].into());
 }

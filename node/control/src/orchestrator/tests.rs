@@ -189,7 +189,7 @@ impl World {
     fn count(&mut self) {
         for node in self.cluster.nodes.values_mut() {
             node.usage = Usage::default();
- node.clock = Some(self.now.wall);
+            node.clock = Some(self.now.wall);
         }
         self.cluster = Cluster::new(std::mem::take(&mut self.cluster.nodes));
         for slot in self.slots.values() {
@@ -239,7 +239,8 @@ impl World {
             self.reports.insert(
                 (node, task.id),
                 TaskReport {
-                    keeps_data, since,
+                    keeps_data,
+                    since,
                     ..report(state, &error)
                 },
             );
@@ -346,7 +347,9 @@ impl World {
         let slot = &self.slots[&SlotName::Replica(number)];
         let task = slot.current().find(|task| task.node.is_some()).unwrap();
         let ended = TaskReport {
-keeps_data: self.keeps_data, since: self.now.wall, ..report(state, error)
+            keeps_data: self.keeps_data,
+            since: self.now.wall,
+            ..report(state, error)
         };
         self.reports.insert((task.node.unwrap(), task.id), ended);
     }

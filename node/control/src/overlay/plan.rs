@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
+use shoal_balancer::Role;
 use shoal_protocol::object::network::{NetworkRequest, NetworkState};
 use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::LABEL_STACK;
@@ -17,7 +18,7 @@ use shoal_protocol::{Key, Kind, Level, NodeId, ObjectId, Record, ServiceId, Task
 use super::addresses::{AssignedAddresses, node_owns};
 use super::standalone::{self, Standalones};
 use super::{MTU_DEFAULT, Plan, PlannedNetwork, TASKS_PREFIX};
-use crate::routes::reachable;
+use crate::endpoints::{self, Endpoint, Readiness};
 use crate::store::Store;
 use crate::view::Health;
 
@@ -274,16 +275,6 @@ fn is_newest_replica(store: &Store, id: TaskId, report: &TaskReport) -> bool {
         && newest.is_some_and(|task| task.id == id && task.desired <= TaskState::Running)
 }
 
-/// How ready a task is to serve. The names of a service resolve only to the tasks with the best readiness.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Readiness {
-    Healthy,
-    /// It was healthy, but its node is suspect.
-    Suspect,
-    /// Its container runs, and has not passed its health check yet.
-    Starting,
-}
-
 /// Adds a service's names and virtual address, and the names of its tasks, to the network `id`.
 fn add_service(
     network: &mut PlannedNetwork,
@@ -296,41 +287,51 @@ fn add_service(
 ) {
     let container_prefix = compose_container_prefix(spec, attachment);
     let mut by_readiness: BTreeMap<Readiness, BTreeSet<Ipv4Addr>> = BTreeMap::new();
-    for (slot, content) in store.slots(service) {
-        for task in &content.tasks {
-            if task.desired != TaskState::Running {
-                continue;
-            }
-            let Some((address, container, readiness)) = address(task, id, store, health) else {
-                continue;
-            };
-            // Compose resolves a container's names before it is healthy; Swarm does not.
-            if readiness == Readiness::Starting && !spec.has_compose_discovery() {
-                continue;
-            }
+    for endpoint in endpoints::of_service(service, store, health) {
+        let Endpoint {
+            slot,
+            task,
+            report,
+            readiness,
+            ..
+        } = endpoint;
+        let Some(&address) = report.networks.get(&id) else {
+            continue;
+        };
+        if !node_owns(store, endpoint.node, id, address) {
+            continue;
+        }
+        // Compose resolves a container's names before it is healthy; Swarm does not.
+        if readiness == Readiness::Starting && !spec.has_compose_discovery() {
+            continue;
+        }
 
-            let name = format!("{}.{slot}.{}", spec.name, task.id);
-            add_name(network, &name, [address]);
+        let name = format!("{}.{slot}.{}", spec.name, task.id);
+        add_name(network, &name, [address]);
 
-            let compose_name = match (&container_prefix, slot) {
-                (Some(prefix), SlotName::Replica(number)) => Some(format!("{prefix}-{number}")),
-                _ => None,
-            };
-            let hosts = host_names(service, spec, slot, task, store);
-            for host in hosts.chain(short_id(container)).chain(compose_name) {
-                network
-                    .hosts
-                    .entry(host.to_ascii_lowercase())
-                    .or_default()
-                    .insert(address);
-            }
+        let compose_name = match (&container_prefix, slot) {
+            (Some(prefix), SlotName::Replica(number)) => Some(format!("{prefix}-{number}")),
+            _ => None,
+        };
+        let hosts = host_names(service, spec, slot, task, store);
+        for host in hosts
+            .chain(short_id(&report.container_id))
+            .chain(compose_name)
+        {
+            network
+                .hosts
+                .entry(host.to_ascii_lowercase())
+                .or_default()
+                .insert(address);
+        }
 
-            network.tasks.insert(address, name);
+        network.tasks.insert(address, name);
+        if endpoint.role == Role::Serving {
             by_readiness.entry(readiness).or_default().insert(address);
         }
     }
 
-    // The best readiness sorts first.
+    // The service's names resolve only to the tasks with the best readiness, which sorts first.
     let tasks = by_readiness.into_values().next().unwrap_or_default();
     let virtual_address = if spec.endpoint_spec.mode == EndpointMode::Vip {
         let shares = store.shares(id);
@@ -445,32 +446,6 @@ fn add_name(
         .entry(name.to_ascii_lowercase())
         .or_default()
         .extend(addresses);
-}
-
-/// Returns the address of a task that serves or is starting, the ID of its container, and its readiness.
-fn address<'a>(
-    task: &SlotTask,
-    network: ObjectId,
-    store: &'a Store,
-    health: impl Fn(NodeId) -> Health,
-) -> Option<(Ipv4Addr, &'a str, Readiness)> {
-    let node = task.node?;
-    let (report, readiness) = match reachable(task, store, &health) {
-        Some((_, report, false)) => (report, Readiness::Healthy),
-        Some((_, report, true)) => (report, Readiness::Suspect),
-        None => {
-            // A task has an address from the start of its container until that is unhealthy or has exited.
-            let report = store.report(node, task.id)?;
-            let is_starting = report.state == TaskState::Starting && report.address.is_some();
-            if !is_starting || health(node).is_gone() {
-                return None;
-            }
-            (report, Readiness::Starting)
-        }
-    };
-
-    let address = *report.networks.get(&network)?;
-    node_owns(store, node, network, address).then_some((address, &*report.container_id, readiness))
 }
 
 /// Returns the networks in which a service has a virtual address: its own, and `ingress` if it publishes ports there.

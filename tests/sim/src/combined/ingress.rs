@@ -49,6 +49,14 @@ impl Ingress {
     }
 }
 
+impl Sim {
+    /// Lets a node report a verdict, as its proxy would.
+    pub fn report_verdict(&mut self, index: usize, task: TaskId, verdict: Verdict) {
+        self.hosts[index].verdicts.insert(task, verdict);
+        self.step_volumes();
+    }
+}
+
 impl Proxy {
     fn judge(&mut self, backends: &[Backend], now: Time) {
         let (mut old, new): (Vec<&Backend>, Vec<&Backend>) = backends

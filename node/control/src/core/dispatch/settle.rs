@@ -470,7 +470,12 @@ impl Control {
             rollbacks,
         } = self.planner.reconcile(
             &mut self.leadership,
-&mut self.replica, (&self.nodes, &self.clocks), &mut self.random, &mut self.outbox, now);
+            &mut self.replica,
+            (&self.nodes, &self.clocks),
+            &mut self.random,
+            &mut self.outbox,
+            now,
+        );
 
         for write in rollbacks {
             self.requests.add_internal(write, now.time);

@@ -11,6 +11,7 @@ use shoal_protocol::{NodeId, Now, TaskState, Time};
 use super::tasks::Tasks;
 use crate::core::event::Action;
 use crate::core::membership::nodes::Nodes;
+use crate::guard;
 use crate::http::isolation::Isolation;
 use crate::http::table::{HttpTable, http_table};
 use crate::overlay;
@@ -31,6 +32,7 @@ pub(crate) struct Traffic {
     host: BTreeMap<PublishedPort, SocketAddr>,
     overlay: Option<overlay::Plan>,
     http: Option<Arc<HttpTable>>,
+    has_guarded_update: bool,
     is_http_stale: bool,
     are_routes_stale: bool,
     /// Like `are_routes_stale`, but the update of the overlay networks may have to wait.
@@ -48,6 +50,7 @@ impl Traffic {
             host: BTreeMap::new(),
             overlay: None,
             http: None,
+            has_guarded_update: false,
             is_http_stale: true,
             are_routes_stale: true,
             is_overlay_stale: true,
@@ -66,10 +69,11 @@ impl Traffic {
         self.is_http_stale = true;
     }
 
-    /// Records that the verdicts of a node may have changed. They only matter while a routed service is updated.
+    /// Records that the verdicts of a node may have changed. They only matter during a guarded update.
     pub(crate) fn mark_verdicts(&mut self) {
-        let mut routes = self.http.iter().flat_map(|table| &table.routes);
-        self.is_http_stale |= routes.any(|(_, upstream)| !upstream.rollouts.is_empty());
+        if self.has_guarded_update {
+            self.mark_stale();
+        }
     }
 
     /// Returns whether a table may be out of date.
@@ -121,6 +125,9 @@ impl Traffic {
             return None;
         }
 
+        self.has_guarded_update = store
+            .services()
+            .any(|(service, ..)| guard::is_judging(service, store));
         let ingress = routes::route_table(store, |node| nodes.reachability(node));
         let host = self.host_routes(store);
         if ingress == self.ingress && host == self.host {

@@ -18,7 +18,7 @@ const PREDECESSORS_MAX: usize = 2;
 impl Reconciler<'_, '_> {
     pub(super) fn reconcile_slot(&mut self, name: SlotName, slot: &mut Slot) {
         self.remember_home(slot);
-self.remember_pass(slot);
+        self.remember_pass(slot);
         let Some(position) = head(slot) else {
             return self.fill(name, slot);
         };

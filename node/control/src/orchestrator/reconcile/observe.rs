@@ -50,7 +50,9 @@ impl Reconciler<'_, '_> {
             }
 
             self.observations.running.insert(task.id, since);
-            if let Some((id, passed)) = slot.passed && id == task.id {
+            if let Some((id, passed)) = slot.passed
+                && id == task.id
+            {
                 let passed = now - clock.since(passed);
                 self.observations.passed.insert(id, passed.max(since));
             }

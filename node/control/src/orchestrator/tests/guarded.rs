@@ -207,7 +207,10 @@ fn the_canary_period_continues_under_a_new_lease_holder() {
 
 #[test]
 fn the_start_timeout_continues_under_each_new_lease_holder() {
-    for (state, error) in [(TaskState::Starting, "listens on no port"), (TaskState::Running, "")] {
+    for (state, error) in [
+        (TaskState::Starting, "listens on no port"),
+        (TaskState::Running, ""),
+    ] {
         let mut world = with_canary(1);
         world.end(1, state, error);
         for seconds in [0, 50, 39, 1] {

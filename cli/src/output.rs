@@ -117,6 +117,13 @@ pub(crate) fn print(text: &str) -> Result<(), CliError> {
     written(result)
 }
 
+/// Prints lines to standard error.
+pub(crate) fn warn(warnings: &[String]) {
+    for warning in warnings {
+        eprintln!("{}", crate::table::printable(warning));
+    }
+}
+
 /// Converts the result of a write to standard output or error.
 pub(crate) fn written(result: io::Result<()>) -> Result<(), CliError> {
     match result {

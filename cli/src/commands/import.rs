@@ -15,9 +15,8 @@ use shoal_protocol::docker_api::Created;
 
 use self::clusters::{Existing, Source, text};
 use crate::client::{Client, TargetArgs, escape};
-use crate::commands::service::warn;
 use crate::error::CliError;
-use crate::output::print;
+use crate::output::{print, warn};
 use crate::registry::{self, RegistryArgs};
 use crate::table::printable;
 

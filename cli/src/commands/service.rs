@@ -22,6 +22,7 @@ use crate::client::Client;
 use crate::commands::cluster::upgrade;
 use crate::commands::volume;
 use crate::error::CliError;
+use crate::output::warn;
 
 /// The subcommands of `shoal service`.
 #[derive(Debug, Subcommand)]
@@ -96,12 +97,6 @@ async fn check_schedule(
         upgrade::require_level(client, Level::SCHEDULES, "a schedule").await?;
     }
     Ok(())
-}
-
-pub(crate) fn warn(warnings: &[String]) {
-    for warning in warnings {
-        eprintln!("{}", crate::table::printable(warning));
-    }
 }
 
 /// Warns if a change gives each replica of a service its own volume. `old` is the spec before the change.

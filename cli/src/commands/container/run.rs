@@ -13,7 +13,6 @@ use shoal_protocol::{Kind, TaskState};
 
 use crate::attach::{self, AttachedTask, Outcome, POLL_INTERVAL};
 use crate::client::{Client, escape};
-use crate::commands::service::warn;
 use crate::error::CliError;
 use crate::filter::{Filter, query};
 use crate::flags::mounts::{self, MountFlag};
@@ -21,7 +20,7 @@ use crate::flags::networks::{self, NetworkFlag};
 use crate::flags::process::{EnvArgs, ProcessArgs};
 use crate::flags::secrets::{self, FileFlag};
 use crate::flags::service;
-use crate::output::print;
+use crate::output::{print, warn};
 use crate::progress::remark;
 use crate::registry::{self, RegistryArgs};
 use crate::session;

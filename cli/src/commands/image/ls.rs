@@ -10,10 +10,9 @@ use shoal_protocol::natural_sort::sort_by_name;
 use shoal_protocol::units::human_size;
 
 use crate::client::{Client, escape};
-use crate::commands::service::warn;
 use crate::error::CliError;
 use crate::filter::query;
-use crate::output::{ListArgs, Listing, listed_id, print};
+use crate::output::{ListArgs, Listing, listed_id, print, warn};
 use crate::time;
 
 /// Flags of `image ls`.

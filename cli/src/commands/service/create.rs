@@ -9,7 +9,7 @@ use shoal_protocol::spec::{
 };
 
 use crate::client::Client;
-use crate::commands::service::{WaitArgs, check_schedule, warn, warn_of_split_volumes};
+use crate::commands::service::{WaitArgs, check_schedule, warn_of_split_volumes};
 use crate::commands::volume::estimate_pause;
 use crate::error::CliError;
 use crate::flags::container::NewSettingArgs;
@@ -21,7 +21,7 @@ use crate::flags::ports::Publish;
 use crate::flags::process::EnvArgs;
 use crate::flags::secrets::{self, FileFlag};
 use crate::flags::service::{self, SpecArgs};
-use crate::output::print;
+use crate::output::{print, warn};
 use crate::progress::{self, Intent};
 use crate::registry::{self, RegistryArgs};
 

@@ -4,10 +4,10 @@ use shoal_protocol::docker_api::{PlannedMove, RebalanceStatus, Service};
 use shoal_protocol::natural_sort::sort_by_name;
 use shoal_protocol::spec::ModeKind;
 
-use super::{WaitArgs, warn};
+use super::WaitArgs;
 use crate::client::{Client, escape};
 use crate::error::CliError;
-use crate::output::print;
+use crate::output::{print, warn};
 use crate::progress::POLL_INTERVAL;
 use crate::short_names::{self, Access};
 use crate::table::printable;

@@ -2,10 +2,10 @@
 
 use shoal_protocol::docker_api::{ScheduleStatus, Service};
 
-use super::{WaitArgs, warn};
+use super::WaitArgs;
 use crate::client::{Client, escape};
 use crate::error::CliError;
-use crate::output::print;
+use crate::output::{print, warn};
 use crate::progress::{self, Changed, Intent, POLL_INTERVAL};
 use crate::short_names::{self, Access};
 

@@ -5,9 +5,9 @@ use std::str::FromStr;
 use shoal_protocol::docker_api::Updated;
 
 use crate::client::{Client, escape};
-use crate::commands::service::{WaitArgs, warn, warn_of_split_volumes};
+use crate::commands::service::{WaitArgs, warn_of_split_volumes};
 use crate::error::CliError;
-use crate::output::print;
+use crate::output::{print, warn};
 use crate::progress::{self, Intent};
 use crate::short_names::{self, Access};
 

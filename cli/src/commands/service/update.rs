@@ -6,7 +6,7 @@ use shoal_protocol::spec::{PortConfig, ServiceSpec};
 use shoal_protocol::words::{self, Dialect};
 
 use crate::client::{Client, escape};
-use crate::commands::service::{WaitArgs, check_schedule, warn, warn_of_split_volumes};
+use crate::commands::service::{WaitArgs, check_schedule, warn_of_split_volumes};
 use crate::commands::volume::estimate_pause;
 use crate::error::CliError;
 use crate::flags::container::ChangedSettingArgs;
@@ -18,7 +18,7 @@ use crate::flags::placement::ChangedPlacementArgs;
 use crate::flags::ports::Publish;
 use crate::flags::secrets::{self, FileFlag};
 use crate::flags::service::{self, SpecArgs};
-use crate::output::print;
+use crate::output::{print, warn};
 use crate::progress::{self, Intent};
 use crate::registry::{self, RegistryArgs};
 use crate::short_names::{self, Access};

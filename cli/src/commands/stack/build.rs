@@ -21,8 +21,8 @@ use self::archive::SavedImage;
 use self::builder::Builder;
 use self::source::Source;
 use crate::client::Client;
-use crate::commands::service::warn;
 use crate::error::CliError;
+use crate::output::warn;
 use crate::registry::RegistryArgs;
 
 mod archive;

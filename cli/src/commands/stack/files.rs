@@ -3,9 +3,9 @@
 use clap::ValueHint;
 use shoal_compose::{ComposeError, Request, Stack};
 
-use crate::commands::service::warn;
 use crate::compose::{Surroundings, read_file_except_stdin};
 use crate::error::CliError;
+use crate::output::warn;
 
 /// Flags of the commands that read Compose files.
 #[derive(Debug, clap::Args)]

@@ -11,9 +11,8 @@ use super::plan::Plan;
 use super::project::StackArg;
 use super::revisions;
 use crate::client::{Client, escape};
-use crate::commands::service::warn;
 use crate::error::CliError;
-use crate::output::{Listing, TABLE, print};
+use crate::output::{Listing, TABLE, print, warn};
 
 const LISTING: Listing = Listing {
     table: r"{{.Revision}}\t{{.CreatedAt}}\t{{.Author}}\t{{.Command}}\t{{.Result}}\t{{.Changes}}",

@@ -7,8 +7,8 @@ use shoal_protocol::spec::{ServiceSpec, TaskTemplate};
 
 use super::build::{is_built, is_on_a_node};
 use crate::client::Client;
-use crate::commands::service::warn;
 use crate::error::CliError;
+use crate::output::warn;
 use crate::registry::{self, RegistryArgs, Resolver};
 
 /// When an image's digest is looked up in its registry.

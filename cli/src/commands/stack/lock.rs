@@ -18,9 +18,9 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{sleep, timeout};
 
 use crate::client::{Client, escape};
-use crate::commands::service::warn;
 use crate::error::CliError;
 use crate::filter::{Filter, query};
+use crate::output::warn;
 use crate::progress::POLL_INTERVAL;
 
 /// The label of a lock. Its value describes the holder.

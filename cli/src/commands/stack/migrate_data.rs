@@ -10,9 +10,9 @@ use super::cluster::Cluster;
 use super::plan::Plan;
 use super::plan::review::Question;
 use crate::client::Client;
-use crate::commands::service::warn;
 use crate::commands::volume;
 use crate::error::CliError;
+use crate::output::warn;
 use crate::prompt;
 
 /// Returns true if a user at a terminal wants the data to be migrated. Fails if the user cancels the deployment.

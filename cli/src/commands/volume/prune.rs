@@ -5,9 +5,8 @@ use shoal_protocol::units::human_size;
 
 use super::{list_on_all_nodes, path, replace};
 use crate::client::Client;
-use crate::commands::service::warn;
 use crate::error::CliError;
-use crate::output::print;
+use crate::output::{print, warn};
 use crate::prompt::is_confirmed;
 
 /// Flags of `volume prune`.

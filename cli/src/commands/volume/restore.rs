@@ -9,8 +9,8 @@ use shoal_protocol::docker_api::{KnownVolume, Node, NodeVolumes, Service};
 use super::archive::progress;
 use super::{list_on_all_nodes, path, replace};
 use crate::client::{Client, escape};
-use crate::commands::service::warn;
 use crate::error::CliError;
+use crate::output::warn;
 use crate::progress::{self as converge, Intent};
 
 /// Flags of `volume restore`.

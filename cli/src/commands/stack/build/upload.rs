@@ -14,9 +14,8 @@ use shoal_protocol::units::human_size;
 
 use super::archive::SavedImage;
 use crate::client::{Client, decode, escape};
-use crate::commands::service::warn;
 use crate::error::CliError;
-use crate::output::print;
+use crate::output::{print, warn};
 
 /// Upper bound on the manager's images that are searched for shared layers, the newest first.
 const SEARCHED_IMAGES_MAX: usize = 256;

@@ -24,6 +24,7 @@ use shoal_protocol::spec::{Mount, ServiceSpec};
 use shoal_volumes::standby::Standby;
 use tokio::sync::{AcquireError, Semaphore, mpsc, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
+use tracing::Instrument;
 
 pub use self::image_pull::BuiltImages;
 use crate::connection_tracker::ConnectionTracker;
@@ -220,7 +221,10 @@ impl AgentHandle {
                 let shared = Arc::clone(&self.shared);
                 tokio::spawn(async move {
                     let cancelled = shared.cancelled.clone();
-                    cancelled.run_until_cancelled(shared.run_worker(task)).await;
+                    let worker = shared
+                        .run_worker(task)
+                        .instrument(tracing::info_span!(parent: None, "task", id = %task.short()));
+                    cancelled.run_until_cancelled(worker).await;
                 });
             }
         }

@@ -459,6 +459,9 @@ impl Slot {
     pub fn reason<'a>(&'a self, task: &'a SlotTask) -> &'a str {
         match self.reasons.get(&task.id) {
             Some(reason) if task.note.is_empty() => reason,
+            None if task.note.is_empty() && task.desired == TaskState::Ready => {
+                "held back until its predecessor has stopped"
+            }
             Some(_) | None => &task.note,
         }
     }

@@ -13,12 +13,17 @@ use crate::client::Client;
 use crate::error::CliError;
 use crate::filter::{Filter, query};
 use crate::flags::ports;
-use crate::output::{ListArgs, Listing, TABLE, capital, ellipsis, listed_id, print};
+use crate::output::{
+    ListArgs, Listing, TABLE, capital, ellipsis, listed_id, print, short_id, warn,
+};
 use crate::time;
 
 /// Number of characters shown from the start of a long error, and from its end, which has the cause.
 const ERROR_START_CHARS: usize = 30;
 const ERROR_END_CHARS: usize = 90;
+
+/// Upper bound on the tasks that one footnote names.
+const FOOTNOTE_TASKS_MAX: usize = 3;
 
 /// A row of the listing, with Docker's field names.
 #[derive(Debug, PartialEq, Eq, Serialize)]
@@ -33,6 +38,9 @@ struct Row {
     name: String,
     node: String,
     ports: String,
+    /// Only set for a format that names it, so that JSON has Docker's fields.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reason: Option<String>,
 }
 
 const LISTING: Listing = Listing {
@@ -46,6 +54,7 @@ const LISTING: Listing = Listing {
         ("CurrentState", "CURRENT STATE"),
         ("Error", "ERROR"),
         ("Ports", "PORTS"),
+        ("Reason", "REASON"),
     ],
 };
 
@@ -90,7 +99,36 @@ pub(crate) async fn show(
             .collect()
     };
 
-    print(&render(&mut tasks, &services, args, time::now_nanos())?)
+    print(&render(&mut tasks, &services, args, time::now_nanos())?)?;
+    if args.format == TABLE && !args.is_quiet() {
+        warn(&footnotes(&tasks));
+    }
+    Ok(())
+}
+
+/// Returns a line for each reason that the column of errors does not show, with the tasks that have it.
+fn footnotes(tasks: &[Task]) -> Vec<String> {
+    let mut by_reason: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for task in tasks {
+        let is_obvious = task.reason == task.status.err || task.status.state == TaskState::Complete;
+        if !task.reason.is_empty() && !is_obvious {
+            by_reason
+                .entry(&task.reason)
+                .or_default()
+                .push(short_id(&task.id));
+        }
+    }
+
+    let mut lines = Vec::new();
+    for (reason, ids) in by_reason {
+        let (named, others) = ids.split_at(ids.len().min(FOOTNOTE_TASKS_MAX));
+        let more = match others.len() {
+            0 => String::new(),
+            count => format!(" and {count} more"),
+        };
+        lines.push(format!("{}{more}: {reason}", named.join(", ")));
+    }
+    lines
 }
 
 fn render(
@@ -117,6 +155,7 @@ fn render(
             desired_state: capital(task.desired_state.name()),
             current_state: current_state(task, now),
             error: error_text(task, args.no_trunc),
+            reason: args.format.contains(".Reason").then(|| task.reason.clone()),
             ports: ports::show(
                 &task.status.port_status.ports,
                 PublishMode::Host,
@@ -317,5 +356,23 @@ mod tests {
         let first: serde_json::Value = serde_json::from_str(json.lines().next().unwrap()).unwrap();
         assert_eq!(first["CurrentState"], "Running 11 seconds ago");
         assert_eq!(first["Name"], "web.1");
+    }
+
+    #[test]
+    fn footnotes_give_each_reason_once_unless_it_is_shown_as_an_error() {
+        let mut tasks = Vec::new();
+        for (id, reason) in ["", "lost", "updated", "updated", "updated", "updated"]
+            .into_iter()
+            .enumerate()
+        {
+            tasks.push(Task {
+                id: id.to_string(),
+                reason: reason.to_owned(),
+                ..Task::default()
+            });
+        }
+        tasks[1].status.err = "lost".to_owned();
+
+        assert_eq!(footnotes(&tasks), ["2, 3, 4 and 1 more: updated"]);
     }
 }

@@ -22,15 +22,16 @@ use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::RecvError;
 
 use self::docker::EngineEvents;
-use self::message::FILTERS;
+use self::message::{FILTERS, TASK, names_a_type};
 use crate::server::filters::Filters;
-use crate::server::query::parse_timestamp;
+use crate::server::query::{is_true, parse_timestamp};
 use crate::{Api, ApiError, DockerProxy};
 
 mod bus;
 pub mod difference;
 mod docker;
 mod message;
+pub mod tasks;
 
 pub(crate) use self::message::repository_name;
 pub use self::message::{Event, Scope};
@@ -41,6 +42,7 @@ pub(super) struct EventsQuery {
     since: Option<String>,
     until: Option<String>,
     filters: Option<String>,
+    tasks: Option<String>,
 }
 
 /// The parsed parameters of a request.
@@ -49,6 +51,8 @@ struct EventsOptions {
     filters: Filters,
     /// The filters as the client sent them, to be passed to the engine.
     raw_filters: String,
+    /// True if the client asked for the events of tasks, which Docker's API lacks.
+    has_tasks: bool,
     since: Option<WallTime>,
     until: Option<WallTime>,
 }
@@ -57,6 +61,7 @@ impl EventsOptions {
     fn parse(query: &EventsQuery) -> Result<Self, ApiError> {
         let filters = Filters::parse(query.filters.as_deref(), &FILTERS)?;
         let options = Self {
+            has_tasks: is_true(query.tasks.as_deref()) || names_a_type(&filters),
             filters,
             raw_filters: query.filters.clone().unwrap_or_default(),
             since: parse_timestamp("since", query.since.as_deref())?,
@@ -79,7 +84,11 @@ impl EventsOptions {
     fn includes_past(&self, event: &Event) -> bool {
         let is_in_range = self.since.is_none_or(|since| event.time >= since)
             && self.until.is_none_or(|until| event.time <= until);
-        self.has_range() && is_in_range && event.matches(&self.filters)
+        self.has_range() && is_in_range && self.includes(event)
+    }
+
+    fn includes(&self, event: &Event) -> bool {
+        (self.has_tasks || event.kind != TASK) && event.matches(&self.filters)
     }
 
     /// Returns true if the filters allow events of local scope.
@@ -185,7 +194,7 @@ fn live(events: Receiver<Arc<Event>>, options: EventsOptions) -> impl futures::S
         let mut events = events?;
         loop {
             match events.recv().await {
-                Ok(event) if event.matches(&options.filters) => {
+                Ok(event) if options.includes(&event) => {
                     let line = Line::Next(event.to_json_line().into());
                     return Some((line, (Some(events), options)));
                 }

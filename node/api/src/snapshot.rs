@@ -240,6 +240,8 @@ pub struct TaskView {
     pub slot: SlotName,
     /// The task's record, as the holder of its shard wrote it, with its template's JSON.
     pub task: SlotTask,
+    /// Why the task waits, is being replaced or was replaced; empty if there is nothing to explain.
+    pub reason: String,
     /// The task's status, as its node reported it; `None` if there is no report.
     pub report: Option<TaskReport>,
     /// Host name of the task's node, even after the node was removed; empty if it is unknown or there is no node.

@@ -227,6 +227,8 @@ impl Member {
 
         if !changes.is_empty() {
             self.shells.changed.send_replace(());
+        }
+        if !changes.is_empty() || !changes.slots.is_empty() {
             self.publisher
                 .publish(&self.control, &changes, clock::now().wall);
         }

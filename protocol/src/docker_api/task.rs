@@ -56,6 +56,9 @@ pub struct Task {
     /// True if its node started it without a quorum, and no manager has adopted it yet. Docker's API lacks this field.
     #[serde(skip_serializing_if = "is_zero")]
     pub provisional: bool,
+    /// Why the task waits, is being replaced or was replaced. Docker's API lacks this field.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub reason: String,
 }
 
 impl Task {

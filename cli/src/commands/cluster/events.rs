@@ -61,7 +61,7 @@ impl Format {
 pub(crate) async fn run(client: &Client, args: EventsArgs) -> Result<(), CliError> {
     let format = Format::parse(args.format.as_deref())?;
     let path = format!(
-        "/events?{}{}{}",
+        "/events?tasks=1&{}{}{}",
         time_parameter("since", args.since.as_deref()),
         time_parameter("until", args.until.as_deref()),
         query(&args.filter)

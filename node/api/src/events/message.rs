@@ -7,6 +7,9 @@ use shoal_protocol::WallTime;
 
 use crate::server::filters::Filters;
 
+/// The type of the events of tasks.
+pub(super) const TASK: &str = "task";
+
 /// The part of the cluster that an event concerns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scope {
@@ -83,9 +86,12 @@ impl Event {
                 action == self.action || self.action.split(':').next() == Some(action)
             })
             && filters.any("scope", |scope| scope == self.scope.name())
-            && OBJECTS
-                .iter()
-                .all(|kind| filters.any(kind, |wanted| self.matches_object(kind, wanted)))
+            && OBJECTS.iter().all(|kind| {
+                filters.any(kind, |wanted| {
+                    self.matches_object(kind, wanted)
+                        || (names_a_type(filters) && self.is_task_of(kind, wanted))
+                })
+            })
             && filters.any("image", |wanted| self.matches_image(wanted))
             && filters.labels("label", &self.attributes)
     }
@@ -94,6 +100,11 @@ impl Event {
     fn matches_object(&self, kind: &str, prefix: &str) -> bool {
         let name = self.attributes.get("name").map_or("", String::as_str);
         kind == self.kind && (self.id.starts_with(prefix) || name.starts_with(prefix))
+    }
+
+    /// Returns true for an event of a task whose service or node, depending on `kind`, has this name.
+    fn is_task_of(&self, kind: &str, name: &str) -> bool {
+        self.kind == TASK && self.attributes.get(kind).is_some_and(|owner| owner == name)
     }
 
     /// Returns true for an event of this image, or of a container of it. A name without a tag means all tags.
@@ -108,6 +119,11 @@ impl Event {
             .flatten()
             .any(|candidate| candidate == wanted || repository_name(candidate) == wanted)
     }
+}
+
+/// Returns true if the filters select events by their type.
+pub(super) fn names_a_type(filters: &Filters) -> bool {
+    !filters.values("type").is_empty()
 }
 
 /// Returns a reference to an image without its tag and digest.

@@ -82,6 +82,7 @@ fn with_template(view: &TaskView, spec: TaskTemplate) -> Task {
         },
         desired_state: view.desired(),
         provisional: view.is_provisional,
+        reason: view.reason.clone(),
         job_iteration: view.is_job.then(|| Version {
             index: iteration(task.index),
         }),

@@ -184,6 +184,11 @@ impl Source<'_> {
                 .is_some_and(|spec| spec.mode.is_job()),
             service,
             slot,
+            reason: self
+                .store
+                .slot(service, slot)
+                .map_or("", |slot| slot.reason(task))
+                .to_owned(),
             report: self.report_of(task).cloned(),
             hostname: task.node.map_or("", |node| self.hostname(node)).to_owned(),
             node_removed: task.node.is_some_and(|node| !self.store.is_listed(node)),

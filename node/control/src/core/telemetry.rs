@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 
 use shoal_protocol::lease::LeaseId;
+use shoal_protocol::record::SlotName;
 use shoal_protocol::tls::TLS_TAG;
 use shoal_protocol::{Key, NodeId, ServiceId};
 
@@ -95,12 +96,14 @@ pub struct ChangeFeed {
     /// The keys of records that changed, and [`Key::Node`] for nodes whose health changed. Slots and the tasks of other
     /// nodes are left out.
     pub keys: BTreeSet<Key>,
+    /// The slots that changed.
+    pub slots: BTreeSet<(ServiceId, SlotName)>,
     /// True if there were too many changes to list, in which case anything may have changed.
     pub missed: bool,
 }
 
 impl ChangeFeed {
-    /// Returns whether nothing has changed.
+    /// Returns whether nothing but slots has changed.
     pub fn is_empty(&self) -> bool {
         self.keys.is_empty() && !self.missed
     }
@@ -109,8 +112,15 @@ impl ChangeFeed {
     pub(super) fn record(&mut self, key: Key, me: NodeId) {
         match key {
             Key::Other { tag: TLS_TAG, .. } => {}
-            Key::Slot(..)
-            | Key::Requests(_)
+            Key::Slot(service, slot) => {
+                if self.slots.len() < CHANGES_MAX {
+                    self.slots.insert((service, slot));
+                } else {
+                    self.missed = true;
+                }
+                return;
+            }
+            Key::Requests(_)
             | Key::Lineage
             | Key::Shares(_)
             | Key::Demand(_)

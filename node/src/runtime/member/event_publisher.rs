@@ -7,6 +7,7 @@ use shoal_api::EventBus;
 use shoal_api::events::difference::{
     Container, Kind, ObjectState, Phase, container_events, object_event,
 };
+use shoal_api::events::tasks::TaskEvents;
 use shoal_api::snapshot::NodeState;
 use shoal_control::core::{ChangeFeed, Control};
 use shoal_control::task::plan::container_plan;
@@ -22,6 +23,9 @@ use shoal_protocol::{Key, NodeId, ObjectId, ServiceId, TaskId, TaskState, WallTi
 
 use crate::runtime::node_state::node_state;
 
+/// Upper bound on the events of tasks from one change. More would overflow the queues of all readers.
+const TASK_EVENTS_MAX: usize = 100;
+
 /// The last known state of all objects, from which events are derived.
 pub(in crate::runtime) struct EventPublisher {
     hub: Arc<EventBus>,
@@ -31,6 +35,7 @@ pub(in crate::runtime) struct EventPublisher {
     publishes_containers: bool,
     objects: BTreeMap<Object, ObjectState>,
     containers: BTreeMap<TaskId, Container>,
+    tasks: TaskEvents,
 }
 
 /// An object whose changes are reported.
@@ -107,6 +112,7 @@ impl EventPublisher {
             publishes_containers,
             objects,
             containers: BTreeMap::new(),
+            tasks: TaskEvents::new(control.store()),
         }
     }
 
@@ -135,6 +141,7 @@ impl EventPublisher {
         for object in changed {
             self.publish_object(control, object, now);
         }
+        self.publish_tasks(control, changes, now);
         if self.publishes_containers {
             for task in tasks {
                 self.publish_container(control, task, now);
@@ -154,6 +161,20 @@ impl EventPublisher {
             Some(after) => self.objects.insert(object, after),
             None => self.objects.remove(&object),
         };
+    }
+
+    fn publish_tasks(&mut self, control: &Control, changes: &ChangeFeed, now: WallTime) {
+        let mut events = Vec::new();
+        for &(service, slot) in &changes.slots {
+            events.extend(self.tasks.update(service, slot, control.store(), now));
+        }
+
+        for event in events.into_iter().take(TASK_EVENTS_MAX) {
+            self.hub.publish(event);
+        }
+        if changes.missed {
+            self.tasks = TaskEvents::new(control.store());
+        }
     }
 
     fn publish_container(&mut self, control: &Control, task: TaskId, now: WallTime) {

@@ -92,6 +92,7 @@ fn drain_and_scale_under_load(lab: &Lab) -> Result<()> {
     wait_until("the node is empty", WAIT, || Ok(node.tasks().is_empty()))?;
     wait_healthy(lab, 1, &[])?;
     load.stop_without_loss(500)?;
+    check_reasons(lab.node(1))?;
 
     shoal.ok(&["node", "update", "--availability", "active", &id])?;
     shoal.ok(&["service", "scale", "http=6"])?;
@@ -103,6 +104,33 @@ fn drain_and_scale_under_load(lab: &Lab) -> Result<()> {
     })?;
     wait_healthy(lab, 2, &[])?;
     load.stop_without_loss(500)?;
+    Ok(())
+}
+
+/// Checks that the tasks and the events say why the task of a drained node was replaced.
+fn check_reasons(node: Node) -> Result<()> {
+    let shoal = node.shoal();
+    let reasons = shoal.ok(&["service", "ps", "http", "--format", "{{.Reason}}"])?;
+    ensure!(reasons.trim() == "its node is drained", "{reasons}");
+
+    let past = [
+        "events",
+        "--since=1h",
+        "--until=0s",
+        "--format={{.Action}}: {{.Actor.Attributes.reason}}",
+    ];
+    for (filters, has_tasks) in [
+        (&[][..], true),
+        (&["--filter=type=task", "--filter=service=http"], true),
+        (&["--filter=type=task", "--filter=service=other"], false),
+        (&["--filter=service=http"], false),
+    ] {
+        let events = shoal.ok(&[&past, filters].concat())?;
+        ensure!(
+            events.contains("stop: its node is drained") == has_tasks,
+            "{filters:?}: {events}"
+        );
+    }
     Ok(())
 }
 

@@ -39,6 +39,7 @@ mod batching;
 mod behaviour;
 mod bypass;
 mod circuits;
+mod command;
 mod event_loop;
 mod framing;
 mod handshake;
@@ -69,7 +70,7 @@ pub use secret::{SecretError, SecretKind};
 pub use silence::GracePeriod;
 pub use stream::PeerStream;
 
-use event_loop::Command;
+use command::Command;
 use state::SharedState;
 
 /// Default port for an address that has none.

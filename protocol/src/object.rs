@@ -8,9 +8,8 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::json::Unsupported;
-use crate::spec::SpecError;
 use crate::spec::encoding;
-use crate::spec::error::{invalid, unsupported};
+use crate::spec::error::{SpecError, invalid, unsupported};
 use crate::time::WallTime;
 
 pub mod network;

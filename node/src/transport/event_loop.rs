@@ -13,7 +13,6 @@ use libp2p::core::ConnectedPoint;
 use libp2p::swarm::{self, ConnectionId, Stream, StreamProtocol, Swarm};
 use shoal_control::dialer::{Dialer, HANDSHAKE_TIMEOUT};
 use shoal_control::quota::Limits;
-use shoal_control::view::ProbeOutcome;
 use shoal_identity::Certificate;
 use shoal_network::netlink_monitor::NetlinkMonitor;
 use shoal_protocol::{Level, NodeId, WallTime};
@@ -22,8 +21,8 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::Instant as TokioInstant;
 
-use super::behaviour::OpenReply;
 use super::circuits::Circuits;
+use super::command::Command;
 use super::handshake::{Greeting, Outcome};
 use super::link::{Link, Violation};
 use super::multiaddr::{multiaddr, public_key, relay_of, socket_address};
@@ -52,9 +51,6 @@ const ADMISSION_TIMEOUT: Duration = HANDSHAKE_TIMEOUT;
 /// Limits on concurrent joins, in total and per IPv4 address or IPv6 /64. Further nodes are told to retry.
 pub(super) const JOINS: Limits = Limits::new(16, 8);
 
-/// The error kind of a dial that has reached this node itself.
-pub(super) const OWN_ADDRESS: io::ErrorKind = io::ErrorKind::AlreadyExists;
-
 /// Limits on concurrent secret requests, in total and per node. Further ones wait briefly and are then told to retry.
 const SECRETS: Limits = Limits::new(8, 2);
 
@@ -66,36 +62,6 @@ const TASK_EVENTS_MAX: usize = 256;
 
 /// Interval of the check for links with expired certificates.
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
-
-/// A request from a handle to the event loop.
-#[derive(Debug)]
-pub(super) enum Command {
-    /// Opens a stream on a connection, with the first of these protocols that the peer supports.
-    Open {
-        peer: PeerId,
-        connection: ConnectionId,
-        protocols: Vec<StreamProtocol>,
-        reply: OpenReply,
-    },
-    /// Dials a far member. Drops `reply` once there is a link or the attempt has failed.
-    Link {
-        node: NodeId,
-        reply: oneshot::Sender<()>,
-    },
-    /// Dials a new connection and replies whether the node completes a handshake.
-    Probe {
-        node: NodeId,
-        address: SocketAddr,
-        reply: oneshot::Sender<ProbeOutcome>,
-    },
-    /// Dials a connection that will carry no link, in order to join or to probe the path MTU.
-    Connect {
-        address: SocketAddr,
-        reply: oneshot::Sender<io::Result<(PeerId, ConnectionId)>>,
-    },
-    /// Closes a connection.
-    Close { connection: ConnectionId },
-}
 
 /// A message from a spawned task to the event loop.
 enum TaskEvent {

@@ -18,7 +18,7 @@ use shoal_protocol::{Level, NodeId};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
-use super::event_loop::Command;
+use super::command::Command;
 use super::multiaddr::public_key;
 use super::protocols;
 use super::state::{self, SharedState};

@@ -16,7 +16,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
 use super::TransportHandle;
-use super::event_loop::Command;
+use super::command::Command;
 use super::handshake::{self, Outcome};
 use super::multiaddr::public_key;
 use super::protocols::HELLO;

@@ -17,7 +17,7 @@ use shoal_protocol::token::Role;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use super::event_loop::{Command, OWN_ADDRESS};
+use super::command::{Command, OWN_ADDRESS};
 use super::multiaddr::public_key;
 use super::state::SharedState;
 use super::stream::PeerStream;

@@ -1,7 +1,7 @@
 //! Checks of the repository itself: its rules, its licences, its documentation and the files of released versions.
 
-mod circles;
 mod compatibility;
+mod cycles;
 mod fields;
 mod labels;
 mod licences;

@@ -195,7 +195,7 @@ impl EventLoop {
 pub(super) fn error_kind(error: &DialError) -> io::ErrorKind {
     let errors = match error {
         DialError::Transport(errors) => errors,
-        DialError::LocalPeerId { .. } => return super::OWN_ADDRESS,
+        DialError::LocalPeerId { .. } => return crate::transport::command::OWN_ADDRESS,
         _ => return io::ErrorKind::Other,
     };
 

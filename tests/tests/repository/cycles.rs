@@ -1,7 +1,7 @@
-//! Refuses circles of imports between the modules of a package. The compiler refuses those between packages.
+//! Refuses cycles of imports between the modules of a package. The compiler refuses those between packages.
 //!
-//! Arrows between a module and its own parent do not count: a parent puts its parts together, and they use what they
-//! share.
+//! A parent puts its parts together and they use what it defines, so that alone is no cycle. But a module that uses the
+//! parent depends on the parts that the parent uses.
 
 #![expect(clippy::unwrap_used, reason = "what helps tests may fail as tests do")]
 
@@ -188,6 +188,31 @@ fn arrows(modules: &BTreeMap<Module, String>) -> Arrows<'_> {
     arrows
 }
 
+/// Returns the arrows without those to ancestors, and with those from each parent to the children that it uses.
+fn downward_arrows(modules: &BTreeMap<Module, String>) -> Arrows<'_> {
+    let mut arrows = arrows(modules);
+    for (module, used) in &mut arrows {
+        used.retain(|other| !module.starts_with(other));
+    }
+
+    for child in modules.keys() {
+        if let Some((name, parent)) = child.split_last()
+            && let Some((parent, text)) = modules.get_key_value(parent)
+            && names_child(text, name)
+        {
+            arrows.entry(parent).or_default().insert(child);
+        }
+    }
+    arrows
+}
+
+/// Returns true if a text has a path that begins with the name of a child module.
+fn names_child(text: &str, name: &str) -> bool {
+    let prefix = format!("{name}::");
+    let mut paths = text.split(|c: char| !c.is_alphanumeric() && c != '_' && c != ':');
+    paths.any(|path| path.trim_start_matches("self::").starts_with(&prefix))
+}
+
 /// Returns the modules that can be reached from one.
 fn reached<'a>(arrows: &Arrows<'a>, from: &'a Module) -> BTreeSet<&'a Module> {
     let mut seen = BTreeSet::new();
@@ -204,20 +229,20 @@ fn reached<'a>(arrows: &Arrows<'a>, from: &'a Module) -> BTreeSet<&'a Module> {
 }
 
 /// Returns the groups of modules of which each reaches each other one.
-fn circles(arrows: &Arrows<'_>) -> BTreeSet<String> {
+fn cycles(arrows: &Arrows<'_>) -> BTreeSet<String> {
     let all: Arrows<'_> = arrows
         .keys()
         .map(|module| (*module, reached(arrows, module)))
         .collect();
-    let mut circles = BTreeSet::new();
+    let mut cycles = BTreeSet::new();
     for (module, reached) in &all {
         let members = reached.iter().filter(|other| all[**other].contains(module));
         let names: Vec<String> = members.map(|member| member.join("::")).collect();
         if names.len() > 1 {
-            circles.insert(names.join(" "));
+            cycles.insert(names.join(" "));
         }
     }
-    circles
+    cycles
 }
 
 #[test]
@@ -226,19 +251,20 @@ fn no_module_uses_one_that_uses_it() {
     let found = packages(root).into_iter().flat_map(|package| {
         let modules = modules(&root.join(&package));
         assert!(!modules.is_empty(), "{package} has no modules");
-        circles(&arrows(&modules))
+        cycles(&arrows(&modules))
             .into_iter()
-            .map(move |circle| format!("{package}: {circle}"))
+            .chain(cycles(&downward_arrows(&modules)))
+            .map(move |cycle| format!("{package}: {cycle}"))
     });
     let found: BTreeSet<String> = found.collect();
     assert!(
         found.is_empty(),
-        "modules import each other in a circle: {found:#?}"
+        "modules import each other in a cycle: {found:#?}"
     );
 }
 
 #[test]
-fn a_circle_is_found() {
+fn a_cycle_is_found() {
     let texts = [
         ("a", "use super::b::{self, B};\n"),
         ("b", "use crate::{c::C, d};\n"),
@@ -255,5 +281,26 @@ fn a_circle_is_found() {
         .map(|(module, text)| (name(module), production(text)))
         .collect();
     modules.insert(Module::new(), "mod a;".to_owned());
-    assert_eq!(circles(&arrows(&modules)), ["a b c".to_owned()].into());
+    assert_eq!(cycles(&arrows(&modules)), ["a b c".to_owned()].into());
+}
+
+#[test]
+fn a_cycle_through_a_child_is_found() {
+    let mut modules = BTreeMap::new();
+    for (name, text) in [
+        ("service", "use crate::volume;"),
+        ("volume", "fn run() { prune::run() }"),
+        (
+            "volume::prune",
+            "use crate::service::warn; use super::Args;",
+        ),
+    ] {
+        modules.insert(
+            name.split("::").map(str::to_owned).collect(),
+            text.to_owned(),
+        );
+    }
+
+    let found = cycles(&downward_arrows(&modules));
+    assert_eq!(found, ["service volume volume::prune".to_owned()].into());
 }

@@ -2,6 +2,7 @@
 
 mod compatibility;
 mod cycles;
+mod data_classes;
 mod fields;
 mod labels;
 mod licences;

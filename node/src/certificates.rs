@@ -1,4 +1,4 @@
-//! The I/O and cryptography for the certificates of HTTP routes. [`shoal_control::http`] decides what is due.
+//! The I/O and cryptography for the certificates of HTTP routes. [`shoal_control::network::http`] decides what is due.
 
 pub mod acme;
 pub mod bundle;

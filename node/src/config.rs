@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use clap::{ArgAction, Parser, ValueEnum};
 use shoal_containers::driver::images::{InsecureRegistry, Mirror, RegistrySettings};
-use shoal_control::founding::FOUNDERS_MIN;
-use shoal_control::images::GcPolicy;
-use shoal_control::log_retention;
-use shoal_control::topology::MESH_LIMIT_DEFAULT;
+use shoal_control::membership::founding::FOUNDERS_MIN;
+use shoal_control::membership::topology::MESH_LIMIT_DEFAULT;
+use shoal_control::storage::images::GcPolicy;
+use shoal_control::storage::log_retention;
 use shoal_protocol::endpoint::Endpoint;
 use shoal_protocol::spec::{GenericResources, SpecError};
 use shoal_protocol::subnet::Subnet;

@@ -1,7 +1,7 @@
 //! Peer discovery by multicast: announces this node's address on the local link and receives the announcements of
 //! others.
 //!
-//! [`shoal_control::discovery`] decides when to announce and what to do about received announcements. All nodes use one
+//! [`shoal_control::membership::discovery`] decides when to announce and what to do about received announcements. All nodes use one
 //! group and one UDP port, whatever port they listen on for other nodes; any number of nodes may run on one machine.
 //! The link is that of the address on which the node listens, so containers on a bridge of their own receive nothing.
 //! IPv4 only.

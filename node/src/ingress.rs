@@ -1,8 +1,8 @@
 //! The ingress (Docker's routing mesh): listens on published ports and proxies TCP and UDP to healthy tasks on any
 //! node.
 //!
-//! Pure modules make the decisions: [`shoal_control::load_balancer`] chooses the backend,
-//! [`shoal_control::connections`] chooses the connection to evict when there are too many, and [`shoal_control::flows`]
+//! Pure modules make the decisions: [`shoal_control::network::load_balancer`] chooses the backend,
+//! [`shoal_control::network::connections`] chooses the connection to evict when there are too many, and [`shoal_control::network::flows`]
 //! expires UDP flows. This module opens sockets, relays bytes and reports the ports that it failed to open. Its owner
 //! computes the route table and carries the tunnels to other nodes.
 
@@ -15,10 +15,10 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use parking_lot::{Mutex, MutexGuard, RwLock};
-use shoal_control::flows::{FLOWS_MAX, Flows};
-use shoal_control::http::table::HttpTable;
-use shoal_control::quota::Limits;
-use shoal_control::routes::{Backend, Route, RouteTable};
+use shoal_control::limits::quota::Limits;
+use shoal_control::network::flows::{FLOWS_MAX, Flows};
+use shoal_control::network::http::table::HttpTable;
+use shoal_control::network::routes::{Backend, Route, RouteTable};
 use shoal_protocol::spec::{PortSettings, PublishedPort, Transport};
 use shoal_protocol::subnet::Subnet;
 use shoal_protocol::{NodeId, ServiceId, TaskId, Time};

@@ -1,6 +1,6 @@
 //! Translates a log filter that uses other tools' names for levels, or the module paths of an earlier release.
 
-/// Modules that log and have moved since 0.2.0. Each line has the path in that release, and the current one.
+/// Modules that log and have moved since 0.2.0. Each line has a path in a release, and the current one.
 const MOVED_SINCE_0_2: &str = include_str!("log_targets/moved.txt");
 
 /// Modules of 0.1, when the daemon was one package, with their paths in 0.2.0. The first match wins.

@@ -22,9 +22,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use shoal_control::core::AccessError;
-use shoal_control::dialer::Relays;
-use shoal_control::links::LinkSample;
-use shoal_control::view::{PathSample, ProbeOutcome};
+use shoal_control::membership::dialer::Relays;
+use shoal_control::membership::links::LinkSample;
+use shoal_control::membership::view::{PathSample, ProbeOutcome};
 use shoal_protocol::message::PeerMessage;
 use shoal_protocol::token::{Role, RoleGrant};
 use shoal_protocol::{Level, NodeId, TaskId, WallTime};

@@ -15,9 +15,9 @@ use shoal_containers::driver::{
     DriverError, ImageInfo, LogLine, LogQuery, Processes, RemovedImage,
 };
 use shoal_containers::log_archive::LogArchive;
-use shoal_control::forecast::Scene;
-use shoal_control::overlay::Attachment;
-use shoal_control::volumes::{PlannedPromotion, promotion};
+use shoal_control::network::overlay::Attachment;
+use shoal_control::scheduling::forecast::Scene;
+use shoal_control::storage::volumes::{PlannedPromotion, promotion};
 use shoal_identity::{Backup, Purpose, UnlockKey};
 use shoal_protocol::docker_api::KnownVolume;
 use shoal_protocol::docker_api::{

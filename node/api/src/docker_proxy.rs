@@ -22,7 +22,7 @@ use hyper::client::conn::http1::{Connection, SendRequest};
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use serde_json::Value;
-use shoal_control::quota::Limits;
+use shoal_control::limits::quota::Limits;
 use shoal_semaphore::{FairSemaphore, Permit};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};

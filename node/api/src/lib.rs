@@ -12,7 +12,7 @@ use std::sync::atomic::AtomicU64;
 
 use axum::Router;
 use axum::extract::DefaultBodyLimit;
-use shoal_control::quota::Limits;
+use shoal_control::limits::quota::Limits;
 use shoal_protocol::NodeId;
 use shoal_semaphore::FairSemaphore;
 

@@ -29,10 +29,10 @@ use shoal_containers::driver::{
 };
 use shoal_containers::log_archive::LogArchive;
 use shoal_control::core::catalog::write_rules;
-use shoal_control::overlay::Attachment;
-use shoal_control::renewal::Validity;
-use shoal_control::store::Store;
-use shoal_control::volumes::{PlannedPromotion, promotion};
+use shoal_control::membership::renewal::Validity;
+use shoal_control::network::overlay::Attachment;
+use shoal_control::state::store::Store;
+use shoal_control::storage::volumes::{PlannedPromotion, promotion};
 use shoal_identity::{Backup, ManagerKey, Purpose, UnlockKey};
 use shoal_protocol::docker_api::KnownVolume;
 use shoal_protocol::docker_api::{ContainerStats, JoinTokens, TaskReachability};

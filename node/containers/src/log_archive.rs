@@ -1,4 +1,4 @@
-//! Keeps the output of tasks after their containers are removed, within the limits of [`shoal_control::log_retention`].
+//! Keeps the output of tasks after their containers are removed, within the limits of [`shoal_control::storage::log_retention`].
 //!
 //! The output is read through the driver, so it does not matter which one ran the task. Each log is a directory named
 //! `SERVICE.SLOT.TASK.ENDED.POSITION`, with files in the supervisor's format. Nothing is synced, so a power loss may
@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use futures::stream::{BoxStream, StreamExt};
 use parking_lot::Mutex;
-use shoal_control::log_retention::{ArchivedLog, Policy};
+use shoal_control::storage::log_retention::{ArchivedLog, Policy};
 use shoal_fs::remove_tree;
 use shoal_protocol::record::SlotName;
 use shoal_protocol::{ServiceId, TaskId, WallTime};

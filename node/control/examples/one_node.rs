@@ -108,7 +108,7 @@ fn first_manager() -> Boot {
         lost_changes: None,
         restarted: false,
         voter_timeout: Duration::from_secs(30),
-        mesh_limit: shoal_control::topology::MESH_LIMIT_DEFAULT,
+        mesh_limit: shoal_control::membership::topology::MESH_LIMIT_DEFAULT,
         status: NodeStatus::default(),
         serves_host_ports: false,
         addresses: BTreeMap::new(),

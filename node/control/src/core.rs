@@ -25,13 +25,13 @@ use shoal_protocol::token::{Role, RoleGrant};
 use shoal_protocol::value::Value;
 use shoal_protocol::{Key, NodeId, Now, Time};
 
-use crate::clock_skew::ClockSkew;
 use crate::lease;
-use crate::stale_state::disk_rollback::RollbackDetector;
-use crate::stale_state::disk_trust::DiskTrust;
-use crate::stale_state::stray_lineages::StrayLineages;
+use crate::membership::clock_skew::ClockSkew;
+use crate::membership::view::{self, Health};
+use crate::state::stale_state::disk_rollback::RollbackDetector;
+use crate::state::stale_state::disk_trust::DiskTrust;
+use crate::state::stale_state::stray_lineages::StrayLineages;
 use crate::task::admission::Capacity;
-use crate::view::{self, Health};
 use catalog::proposer::Proposer;
 use catalog::requests::Requests;
 use catalog::timed_writes::TimedWrites;
@@ -79,7 +79,7 @@ mod testing;
 mod tests;
 mod throttle;
 
-pub use crate::stale_state::lineage_switch::LostChanges;
+pub use crate::state::stale_state::lineage_switch::LostChanges;
 pub use boot::Boot;
 pub use event::{Action, Event, PersistBatch, RequestId, SpaceNeeded, Trust};
 pub use membership::nodes::Nodes;
@@ -455,7 +455,7 @@ impl Control {
                 leases.voters(),
                 |node| {
                     self.nodes.health(node) == Health::Alive
-                        && crate::fitness::can_vote(store, node)
+                        && crate::membership::fitness::can_vote(store, node)
                 },
                 now,
             );

@@ -25,7 +25,7 @@ pub use agent::{Agent, AgentAction};
 pub use assignment::{Assignment, NodeIdentity, ServiceAnnotations};
 use health::HealthStatus;
 
-use crate::overlay::Attachment;
+use crate::network::overlay::Attachment;
 
 pub mod admission;
 mod agent;

@@ -1,9 +1,9 @@
 //! The trust store: verifies peers' certificates against the cluster's current and former roots.
 //!
-//! [`shoal_control::certificates`] has the rules. This module adds the cryptography: it finds which root signed a
+//! [`shoal_control::membership::certificates`] has the rules. This module adds the cryptography: it finds which root signed a
 //! certificate.
 
-use shoal_control::certificates::{Members, Signer};
+use shoal_control::membership::certificates::{Members, Signer};
 use shoal_protocol::{ClusterId, NodeId, WallTime};
 
 use super::{Certificate, CertificateError, IdentityError, Membership, Root};

@@ -15,7 +15,7 @@ use futures::FutureExt;
 use futures::future::{BoxFuture, Shared, WeakShared};
 use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
-use shoal_control::quota::Limits;
+use shoal_control::limits::quota::Limits;
 use shoal_protocol::NodeId;
 use shoal_protocol::image::{Reference, is_digest};
 use shoal_protocol::registry_auth::RegistryAuth;
@@ -274,7 +274,7 @@ impl Puller {
         } else {
             Reference::parse(pin)
         };
-        let digest = shoal_control::images::digest_of(pin);
+        let digest = shoal_control::storage::images::digest_of(pin);
         let nodes = self.peer_exchange.holders(digest).await;
 
         for &node in &nodes {

@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
-use shoal_control::images::Usage;
+use shoal_control::storage::images::Usage;
 use shoal_fs::{TempFile, discard, read_json, remove_tree, write_json, write_json_durably};
 use shoal_protocol::WallTime;
 use shoal_protocol::image::{Reference, is_digest};

@@ -7,7 +7,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use futures::TryStreamExt;
 use rtnetlink::packet_route::neighbour::{NeighbourMessage, NeighbourState};
 use rtnetlink::{Handle, LinkUnspec, RouteMessageBuilder};
-use shoal_control::overlay::Attachment;
+use shoal_control::network::overlay::Attachment;
 use shoal_protocol::ipv6::Ipv6Subnet;
 
 use crate::kernel::{has_ipv6, link_index};

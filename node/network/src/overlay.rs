@@ -13,7 +13,7 @@ use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
-use shoal_control::overlay::{Attachment, Plan};
+use shoal_control::network::overlay::{Attachment, Plan};
 use shoal_protocol::docker_api::TaskReachability;
 use shoal_protocol::overlay_path::Obstacles;
 use shoal_protocol::{NodeId, TaskId};
@@ -392,7 +392,7 @@ mod tests {
     use std::pin::pin;
 
     use futures::FutureExt;
-    use shoal_control::overlay::{MTU_DEFAULT, PlannedNetwork};
+    use shoal_control::network::overlay::{MTU_DEFAULT, PlannedNetwork};
     use shoal_protocol::ObjectId;
 
     use super::*;

@@ -6,7 +6,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
-use shoal_control::quota::{Limits, Quota, Source};
+use shoal_control::limits::quota::{Limits, Quota, Source};
 use tokio::sync::oneshot;
 
 /// A semaphore with a limit for each source. Clones share the permits.

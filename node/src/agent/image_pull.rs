@@ -6,7 +6,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use shoal_containers::driver::secrets::FileError;
 use shoal_containers::driver::{DriverError, PullProgress};
-use shoal_control::images::pins;
+use shoal_control::storage::images::pins;
 use shoal_control::task::DriverReport;
 use shoal_protocol::TaskId;
 use shoal_protocol::image::{Reference, is_built};

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use shoal_containers::driver::DriverError;
 use shoal_containers::driver::secrets::FileError;
-use shoal_control::forecast::bind_sources;
+use shoal_control::scheduling::forecast::bind_sources;
 use shoal_control::task::{ContainerPlan, DriverReport};
 use shoal_protocol::TaskId;
 use shoal_protocol::spec::image_volumes::IMAGE_VOLUMES;

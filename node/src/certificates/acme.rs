@@ -1,4 +1,4 @@
-//! Performs single ACME operations with instant-acme. Retries and delays are left to [`shoal_control::http::acme`].
+//! Performs single ACME operations with instant-acme. Retries and delays are left to [`shoal_control::network::http::acme`].
 
 use std::time::Duration;
 
@@ -14,8 +14,8 @@ use instant_acme::{
 use rcgen::{CertificateParams, DistinguishedName, KeyPair};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
-use shoal_control::findings::one_line;
-use shoal_control::http::acme::{Call, Failure, Operation, Reply};
+use shoal_control::network::http::acme::{Call, Failure, Operation, Reply};
+use shoal_control::status::findings::one_line;
 use shoal_http::HttpClient;
 use shoal_identity::Purpose;
 use shoal_protocol::WallTime;

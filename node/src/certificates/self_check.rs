@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use rustls::pki_types::ServerName;
-use shoal_control::http::acme::Unreachable;
+use shoal_control::network::http::acme::Unreachable;
 use shoal_protocol::http::{HTTP_PORT, HTTPS_PORT};
 use shoal_proxy::Stream;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

@@ -7,7 +7,7 @@ use std::thread::{self, ThreadId};
 
 use async_trait::async_trait;
 use parking_lot::Mutex;
-use shoal_control::quota::Limits;
+use shoal_control::limits::quota::Limits;
 use shoal_protocol::{NodeId, TaskId};
 use shoal_proxy::{Connector, Endpoint, Share, Stream, guarded};
 use shoal_semaphore::FairSemaphore;

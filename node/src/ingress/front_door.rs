@@ -9,7 +9,7 @@ use std::time::Duration;
 use ipnet::IpNet;
 use rustls::sign::CertifiedKey;
 use shoal_containers::driver::Capacity;
-use shoal_control::http::table::{HttpTable, Upstream};
+use shoal_control::network::http::table::{HttpTable, Upstream};
 use shoal_protocol::http::{
     BackendProtocol, CheckRequest, CheckResult, HTTPS_PORT, HttpRoute, TlsMode,
 };

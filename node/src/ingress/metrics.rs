@@ -11,7 +11,7 @@ use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
-use shoal_control::routes::Backend;
+use shoal_control::network::routes::Backend;
 use shoal_protocol::TaskId;
 use shoal_protocol::spec::PublishedPort;
 

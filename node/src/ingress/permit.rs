@@ -1,5 +1,5 @@
 //! Connection limits of the ingress. Each connection needs a permit from the node's pool, and a tunnelled one also
-//! needs a reservation in the pool for its peer. When a pool is full, [`shoal_control::connections`] chooses a
+//! needs a reservation in the pool for its peer. When a pool is full, [`shoal_control::network::connections`] chooses a
 //! connection to evict.
 
 use std::future;
@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
-use shoal_control::connections::{ConnectionId, ConnectionTable, Full, client_key};
-use shoal_control::quota::Limits;
+use shoal_control::limits::quota::Limits;
+use shoal_control::network::connections::{ConnectionId, ConnectionTable, Full, client_key};
 use shoal_protocol::{NodeId, Time};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, timeout_at};

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use shoal_control::flows::{FlowId, FlowKey};
+use shoal_control::network::flows::{FlowId, FlowKey};
 use shoal_protocol::TaskId;
 use tokio_util::sync::CancellationToken;
 use tracing::debug;

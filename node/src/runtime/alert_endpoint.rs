@@ -6,7 +6,7 @@ use bytes::Bytes;
 use hyper::header::CONTENT_TYPE;
 use hyper::{Request, Uri};
 use shoal_api::ApiError;
-use shoal_control::alerts::payload;
+use shoal_control::status::alerts::payload;
 use shoal_http::HttpClient;
 use shoal_protocol::ClusterId;
 use shoal_protocol::value::ClusterObject;

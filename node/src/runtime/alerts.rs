@@ -1,4 +1,4 @@
-//! Sends alerts and heartbeats, by the rules in [`shoal_control::alerts`].
+//! Sends alerts and heartbeats, by the rules in [`shoal_control::status::alerts`].
 //!
 //! This runs in its own task, so a webhook that hangs delays only the next alerts. The holder of the catalog lease
 //! sends them. Without a quorum there is no holder, so the first of the remaining voters reports only the lost quorum.
@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_api::SwarmBackend;
-use shoal_control::alerts::{self, Alerter, DELAY_DEFAULT, LocalProblems, Message};
-use shoal_control::view::Health;
+use shoal_control::membership::view::Health;
+use shoal_control::status::alerts::{self, Alerter, DELAY_DEFAULT, LocalProblems, Message};
 use shoal_protocol::ClusterId;
 use shoal_protocol::lease::LeaseId;
 use shoal_protocol::token::Role;

@@ -26,13 +26,15 @@ use shoal_containers::embedded::LazyStorage;
 use shoal_containers::log_archive::LogArchive;
 use shoal_control::core::volumes::with_facts;
 use shoal_control::core::{Control, Event};
-use shoal_control::findings::Findings;
-use shoal_control::forecast::Scene;
-use shoal_control::images::spares::Keepers;
-use shoal_control::overlay::paths;
-use shoal_control::renewal::Validity;
-use shoal_control::volumes::{PlannedPromotion, health, promotion};
-use shoal_control::{data, http, preview};
+use shoal_control::membership::renewal::Validity;
+use shoal_control::network::http;
+use shoal_control::network::overlay::paths;
+use shoal_control::scheduling::forecast::Scene;
+use shoal_control::scheduling::preview;
+use shoal_control::status::findings::Findings;
+use shoal_control::storage::data;
+use shoal_control::storage::images::spares::Keepers;
+use shoal_control::storage::volumes::{PlannedPromotion, health, promotion};
 use shoal_identity::{Backup, Purpose, UnlockKey};
 use shoal_protocol::docker_api::{
     ContainerStats, DiskSpace, JoinTokens, KnownVolume, PeerLink, RebalanceStatus, TaskReachability,

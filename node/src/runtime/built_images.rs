@@ -10,7 +10,7 @@ use axum::extract::Request;
 use axum::http::header;
 use futures::{StreamExt, TryStreamExt};
 use shoal_api::{ApiError, read_error_message};
-use shoal_control::view::Health;
+use shoal_control::membership::view::Health;
 use shoal_protocol::token::Role;
 use shoal_protocol::{NodeId, TaskId};
 use shoal_volumes::moves::TarStream;

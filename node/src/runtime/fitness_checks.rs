@@ -1,4 +1,4 @@
-//! Checks this node's disks and container runtime periodically. [`shoal_control::fitness`] evaluates the results.
+//! Checks this node's disks and container runtime periodically. [`shoal_control::membership::fitness`] evaluates the results.
 //!
 //! A write to a hung disk blocks its thread indefinitely, and could block all threads of the async runtime. So the
 //! checks run on their own thread, and each write on yet another.
@@ -11,8 +11,8 @@ use std::thread;
 
 use shoal_containers::driver::Driver;
 use shoal_control::core::Event;
-use shoal_control::findings::one_line;
-use shoal_control::fitness::CHECK_INTERVAL;
+use shoal_control::membership::fitness::CHECK_INTERVAL;
+use shoal_control::status::findings::one_line;
 use shoal_protocol::value::{Impairment, ImpairmentKind};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;

@@ -4,8 +4,8 @@
 use std::fmt::Display;
 
 use shoal_control::core::AccessError;
-use shoal_control::http::maintenance;
-use shoal_control::http::table::authorize_key;
+use shoal_control::network::http::maintenance;
+use shoal_control::network::http::table::authorize_key;
 use shoal_identity::Purpose;
 use shoal_protocol::http::{HttpRoute, RenewRequest, TlsMode};
 use shoal_protocol::object::Sealed;

@@ -1,4 +1,4 @@
-//! Garbage collection of unused images, by the rules in [`shoal_control::images`].
+//! Garbage collection of unused images, by the rules in [`shoal_control::storage::images`].
 //!
 //! It skips the images of a Docker Engine and those of a node outside a cluster, because it cannot tell which of them
 //! are needed.
@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_containers::driver::inventory::Inventory;
-use shoal_control::images::{GcPolicy, ServiceImages};
+use shoal_control::storage::images::{GcPolicy, ServiceImages};
 
 use super::clock;
 use super::command::LoopHandle;

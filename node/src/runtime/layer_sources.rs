@@ -8,9 +8,9 @@ use axum::extract::Request;
 use axum::http::header;
 use futures::{StreamExt, TryStreamExt};
 use shoal_containers::driver::images::LayerPeers;
-use shoal_control::images::peers;
-use shoal_control::images::spares::Keepers;
-use shoal_control::view::Health;
+use shoal_control::membership::view::Health;
+use shoal_control::storage::images::peers;
+use shoal_control::storage::images::spares::Keepers;
 use shoal_protocol::NodeId;
 use shoal_volumes::moves::TarStream;
 

@@ -5,12 +5,12 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use shoal_control::core::{Action, Control, Event, Notice, RequestId, TelemetryBatch};
-use shoal_control::dialer::HANDSHAKE_TIMEOUT;
-use shoal_control::discovery;
-use shoal_control::drain::{DrainOutcome, DrainRequest};
-use shoal_control::overlay::Attachment;
+use shoal_control::membership::dialer::HANDSHAKE_TIMEOUT;
+use shoal_control::membership::discovery;
+use shoal_control::membership::drain::{DrainOutcome, DrainRequest};
+use shoal_control::membership::view::ProbeOutcome;
+use shoal_control::network::overlay::Attachment;
 use shoal_control::task::DriverReport;
-use shoal_control::view::ProbeOutcome;
 use shoal_identity::Membership;
 use shoal_protocol::overlay_path::Obstacles;
 use shoal_protocol::spec::PublishedPort;

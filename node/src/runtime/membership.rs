@@ -14,7 +14,7 @@ use shoal_containers::driver::secrets::TaskFiles;
 use shoal_control::core::{Boot, Control, Event, LostChanges, bootstrap};
 use shoal_control::faults::Faults;
 use shoal_control::lease;
-use shoal_control::overlay::plan;
+use shoal_control::network::overlay::plan;
 use shoal_control::task::DriverReport;
 use shoal_identity::{IdentityError, Membership, NodeKey, PeerSecret, found_cluster};
 use shoal_network::overlay::{Overlay, PathSettings};

@@ -2,7 +2,7 @@
 
 use shoal_api::snapshot::NodeState;
 use shoal_control::core::Control;
-use shoal_control::view::Health;
+use shoal_control::membership::view::Health;
 use shoal_protocol::NodeId;
 use shoal_protocol::lease::LeaseId;
 

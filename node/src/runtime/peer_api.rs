@@ -10,7 +10,7 @@ use axum::response::{IntoResponse, Response};
 use hyper_util::rt::TokioIo;
 use shoal_api::server::listen;
 use shoal_api::{ApiError, FromPeer};
-use shoal_control::dialer::HANDSHAKE_TIMEOUT;
+use shoal_control::membership::dialer::HANDSHAKE_TIMEOUT;
 use shoal_protocol::NodeId;
 use shoal_protocol::token::Role;
 

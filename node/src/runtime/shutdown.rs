@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use anyhow::Context;
-use shoal_control::drain::DrainOutcome;
+use shoal_control::membership::drain::DrainOutcome;
 use shoal_network::systemd;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 

@@ -1,12 +1,12 @@
-//! Pulls the spare images that [`shoal_control::images::spares`] wants this node to keep.
+//! Pulls the spare images that [`shoal_control::storage::images::spares`] wants this node to keep.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use shoal_control::backoff;
-use shoal_control::images::spares::{Keepers, Spare};
+use shoal_control::limits::backoff;
+use shoal_control::storage::images::spares::{Keepers, Spare};
 use shoal_protocol::TaskId;
 use shoal_protocol::spec::ContainerSpec;
 use tokio::time::Instant;

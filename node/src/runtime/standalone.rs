@@ -14,7 +14,7 @@ use shoal_containers::driver::container_manager::{DaemonHooks, LocalEvent};
 use shoal_containers::driver::standalone::StandaloneContainers;
 use shoal_containers::driver::{Driver, secrets, sent_files};
 use shoal_control::core::Event;
-use shoal_control::overlay::Attachment;
+use shoal_control::network::overlay::Attachment;
 use shoal_control::task::FoundState;
 use shoal_network::overlay::ipv6_of;
 use shoal_protocol::{NodeId, ObjectId, TaskId};

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use shoal_control::volumes::readiness;
+use shoal_control::storage::volumes::readiness;
 use shoal_protocol::image::is_built;
 use shoal_protocol::spec::ContainerSpec;
 

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use libp2p::PeerId;
 use libp2p::swarm::{ConnectionId, StreamProtocol};
-use shoal_control::view::ProbeOutcome;
+use shoal_control::membership::view::ProbeOutcome;
 use shoal_protocol::NodeId;
 use tokio::sync::oneshot;
 

@@ -3,7 +3,7 @@
 use std::io;
 use std::time::Duration;
 
-use shoal_control::dialer::HANDSHAKE_TIMEOUT;
+use shoal_control::membership::dialer::HANDSHAKE_TIMEOUT;
 use shoal_identity::Certificate;
 use tokio::time::timeout;
 

@@ -17,9 +17,9 @@ use libp2p::swarm::{
     ToSwarm, dummy,
 };
 use libp2p::{Multiaddr, PeerId};
-use shoal_control::connections::client_key;
-use shoal_control::quota::Limits;
-use shoal_control::token_bucket::TokenBucket;
+use shoal_control::limits::quota::Limits;
+use shoal_control::limits::token_bucket::TokenBucket;
+use shoal_control::network::connections::client_key;
 use shoal_protocol::Time;
 use shoal_semaphore::{FairSemaphore, Permit};
 

@@ -15,7 +15,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use libp2p::swarm::ConnectionId;
 use libp2p::{PeerId, StreamProtocol};
 use parking_lot::Mutex;
-use shoal_control::quota::Limits;
+use shoal_control::limits::quota::Limits;
 use shoal_identity::Certificate;
 use shoal_protocol::codec::{self, CodecError, FRAME_BYTES_MAX};
 use shoal_protocol::message::PeerMessage;

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use libp2p::PeerId;
 use libp2p::swarm::ConnectionId;
-use shoal_control::dialer::HANDSHAKE_TIMEOUT;
-use shoal_control::links::MtuOutcome;
+use shoal_control::membership::dialer::HANDSHAKE_TIMEOUT;
+use shoal_control::membership::links::MtuOutcome;
 use shoal_protocol::{Level, NodeId};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use shoal_control::connections::client_key;
-use shoal_control::token_bucket::TokenBucket;
+use shoal_control::limits::token_bucket::TokenBucket;
+use shoal_control::network::connections::client_key;
 use shoal_protocol::Time;
 
 /// Number of attempts that an address may make in a burst.

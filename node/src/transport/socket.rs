@@ -14,7 +14,7 @@ use futures::{AsyncRead, AsyncWrite};
 use libp2p::tcp::tokio::TcpStream;
 use parking_lot::Mutex;
 use rustix::net::SendFlags;
-use shoal_control::links::Segments;
+use shoal_control::membership::links::Segments;
 use tokio::io::Interest;
 
 use super::read_ahead::ReadAhead;

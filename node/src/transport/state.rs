@@ -7,8 +7,8 @@ use std::time::Instant;
 
 use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use shoal_control::core::Trust as ReplicatedTrust;
-use shoal_control::dialer::Relays;
-use shoal_control::links::LinkSample;
+use shoal_control::membership::dialer::Relays;
+use shoal_control::membership::links::LinkSample;
 use shoal_identity::{Certificate, CertificateError, Membership, Trust};
 use shoal_protocol::{Level, NodeId, WallTime};
 use shoal_semaphore::FairSemaphore;

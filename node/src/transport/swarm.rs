@@ -9,7 +9,7 @@ use libp2p::core::{ConnectedPoint, Transport};
 use libp2p::swarm::{self, NetworkBehaviour, StreamProtocol, Swarm};
 use libp2p::tcp::tokio::TcpStream;
 use libp2p::{connection_limits, noise, tcp, yamux};
-use shoal_control::dialer::{DIAL_TIMEOUT, HANDSHAKE_TIMEOUT};
+use shoal_control::membership::dialer::{DIAL_TIMEOUT, HANDSHAKE_TIMEOUT};
 use shoal_identity::NodeKey;
 use tokio::io::Interest;
 use tokio::time::timeout;

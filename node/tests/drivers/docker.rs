@@ -11,7 +11,7 @@ use shoal_containers::conformance::{self, TestImage, test_node};
 use shoal_containers::docker::{DockerConfig, DockerDriver};
 use shoal_containers::driver::secrets::{StaticFiles, TaskFiles};
 use shoal_containers::driver::{Driver, DriverError};
-use shoal_control::overlay::Attachment;
+use shoal_control::network::overlay::Attachment;
 use shoal_control::task::plan::{LABEL_CLUSTER, container_plan};
 use shoal_control::task::{
     Assignment, ContainerPlan, DriverCall, DriverReport, FoundState, NodeIdentity, PreStop,

@@ -1,4 +1,4 @@
-//! Moves and replicates named volumes between nodes. [`shoal_control::volumes`] decides which volume holds the current
+//! Moves and replicates named volumes between nodes. [`shoal_control::storage::volumes`] decides which volume holds the current
 //! data; this package does the disk I/O.
 //!
 //! | module | subject |

@@ -27,7 +27,7 @@ use std::time::{Duration, Instant};
 use async_trait::async_trait;
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
-use shoal_control::volumes::plan::Plan;
+use shoal_control::storage::volumes::plan::Plan;
 use shoal_fs::write_json_durably;
 pub use shoal_images::archive::TarStream;
 use shoal_protocol::NodeId;

@@ -1,6 +1,6 @@
 //! The data of a service: the storage that its tasks can write to and that outlives them, and who may write to it.
 //!
-//! It knows only specs. [`super::data_class`] classifies tasks by their data, and `shoal_control::data` adds what
+//! It knows only specs. [`super::data_class`] classifies tasks by their data, and `shoal_control::storage::data` adds what
 //! nodes report: the volumes of images, the names of per-slot volumes, and the nodes that have them.
 
 use std::collections::{BTreeMap, BTreeSet};

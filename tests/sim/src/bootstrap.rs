@@ -2,7 +2,7 @@
 
 use shoal_control::core::bootstrap;
 use shoal_control::lease::Durable;
-use shoal_control::store::Store;
+use shoal_control::state::store::Store;
 use shoal_protocol::record::Record;
 use shoal_protocol::spec::cluster::ClusterSpec;
 use shoal_protocol::spec::{Availability, NodeSpec};

@@ -8,9 +8,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use rand::RngExt;
-use shoal_control::certificates::{Members, Signer};
 use shoal_control::core::{Event, Trust, keys};
-use shoal_control::renewal::{Renewal, Source, Validity, may_replace};
+use shoal_control::membership::certificates::{Members, Signer};
+use shoal_control::membership::renewal::{Renewal, Source, Validity, may_replace};
 use shoal_protocol::settings::CERTIFICATE_DEFAULT;
 use shoal_protocol::token::{Role, RoleGrant};
 use shoal_protocol::value::ClusterObject;

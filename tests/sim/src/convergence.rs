@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use shoal_control::core::keys;
-use shoal_control::orchestrator::is_complete;
-use shoal_control::store::Store;
+use shoal_control::scheduling::orchestrator::is_complete;
+use shoal_control::state::store::Store;
 use shoal_protocol::token::Role;
 use shoal_protocol::{Key, NodeId, ServiceId, Stamp, TaskId, TaskState};
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use shoal_control::core::Event;
-use shoal_control::fitness::CHECK_INTERVAL;
+use shoal_control::membership::fitness::CHECK_INTERVAL;
 use shoal_control::task::DriverCall;
 use shoal_protocol::value::{Impairment, ImpairmentKind};
 use shoal_protocol::{TaskId, Time};

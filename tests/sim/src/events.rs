@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use rand::RngExt;
 use shoal_control::core::{Action, Event, Notice, PersistBatch};
-use shoal_control::renewal::Source;
+use shoal_control::membership::renewal::Source;
 use shoal_protocol::{TaskId, Time};
 
 use crate::{Sim, Situation, trace};

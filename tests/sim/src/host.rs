@@ -7,11 +7,12 @@ use std::time::Duration;
 
 use shoal_control::core::recovery::Recovered;
 use shoal_control::core::{Action, Boot, Control, Event, LostChanges, Notice, PersistBatch};
-use shoal_control::http::table::HttpTable;
-use shoal_control::routes::RouteTable;
-use shoal_control::store::Store;
+use shoal_control::lease;
+use shoal_control::network::http::table::HttpTable;
+use shoal_control::network::overlay;
+use shoal_control::network::routes::RouteTable;
+use shoal_control::state::store::Store;
 use shoal_control::task::{ContainerPlan, FoundContainer};
-use shoal_control::{lease, overlay};
 use shoal_protocol::catalog::{HistoryReport, Proposal};
 use shoal_protocol::lease::LeaseId;
 use shoal_protocol::record::{Record, SlotName};

@@ -11,7 +11,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use shoal_control::core::{Event, RequestId};
 use shoal_control::faults::Faults;
-use shoal_control::topology::MESH_LIMIT_DEFAULT;
+use shoal_control::membership::topology::MESH_LIMIT_DEFAULT;
 use shoal_protocol::lease::{LeaseId, VOTERS_MAX};
 use shoal_protocol::message::PeerMessage;
 use shoal_protocol::spec::Availability;

@@ -1,6 +1,6 @@
 //! A random operator: draws commands for a database's services, volumes and nodes, mixed with crashes, cuts and returns.
 //!
-//! After each step, [`model`] checks the rule of [`shoal_control::volumes`]. In the end all machines that are left
+//! After each step, [`model`] checks the rule of [`shoal_control::storage::volumes`]. In the end all machines that are left
 //! return, and the operator does what the messages say, which has to bring the database back.
 
 use std::collections::BTreeSet;
@@ -11,7 +11,7 @@ use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use shoal_control::core::volumes::with_facts;
 use shoal_control::core::{Control, RequestId};
-use shoal_control::volumes::{Facts, health};
+use shoal_control::storage::volumes::{Facts, health};
 use shoal_protocol::Level;
 use shoal_protocol::spec::Availability;
 use shoal_protocol::write::Write;

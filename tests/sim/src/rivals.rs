@@ -10,7 +10,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 use shoal_control::core::RequestId;
-use shoal_control::store::Store;
+use shoal_control::state::store::Store;
 use shoal_protocol::lease::LeaseId;
 use shoal_protocol::token::Role;
 use shoal_protocol::write::{Write, WriteError, Written};

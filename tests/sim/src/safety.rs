@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
-use shoal_control::store::Store;
-use shoal_control::view::Health;
+use shoal_control::membership::view::Health;
+use shoal_control::state::store::Store;
 use shoal_protocol::lease::LeaseId;
 use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::UpdateOrder;

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use rand::RngExt;
 use shoal_control::core::Event;
-use shoal_control::dialer::DIAL_TIMEOUT;
-use shoal_control::view::{PathSample, ProbeOutcome};
+use shoal_control::membership::dialer::DIAL_TIMEOUT;
+use shoal_control::membership::view::{PathSample, ProbeOutcome};
 use shoal_protocol::message::PeerMessage;
 use shoal_protocol::{NodeId, Time, codec};
 

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use rand::RngExt;
 use shoal_control::core::Event;
+use shoal_control::storage::volumes::plan::{Inventory, Plan, Replication, Step};
 use shoal_control::task::ContainerPlan;
-use shoal_control::volumes::plan::{Inventory, Plan, Replication, Step};
 use shoal_protocol::spec::image_volumes::keeper;
 use shoal_protocol::value::NodeStatus;
 use shoal_protocol::volume::{

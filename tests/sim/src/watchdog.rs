@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use shoal_control::storage::volumes::fence::{Deadlines, Lease, VolumeLeases};
 use shoal_control::task::ContainerPlan;
-use shoal_control::volumes::fence::{Deadlines, Lease, VolumeLeases};
 use shoal_protocol::TaskId;
 use shoal_protocol::volume::Fence;
 

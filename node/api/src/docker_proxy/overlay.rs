@@ -14,7 +14,7 @@ use axum::http::{Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use serde_json::{Map, Value, json};
-use shoal_control::overlay::Attachment;
+use shoal_control::network::overlay::Attachment;
 use shoal_network::resolv_conf::ResolvConf;
 use shoal_protocol::docker_api::NetworkContainer;
 use shoal_protocol::object::network::NetworkRequest;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use shoal_control::store::Store;
+use shoal_control::state::store::Store;
 use shoal_protocol::record::SlotName;
 use shoal_protocol::value::{Slot, SlotTask};
 use shoal_protocol::{ServiceId, TaskId, TaskState, WallTime};

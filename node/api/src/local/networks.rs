@@ -7,7 +7,7 @@ use axum::http::StatusCode;
 use serde::Deserialize;
 use shoal_containers::driver::container_manager::{Endpoint, LocalNetwork, NetworkChange};
 use shoal_containers::driver::inventory::{ContainerInfo, ContainerState};
-use shoal_control::overlay::Attachment;
+use shoal_control::network::overlay::Attachment;
 use shoal_protocol::docker_api::{Network, NetworkContainer};
 use shoal_protocol::object::network::{NetworkRequest, NetworkState};
 use shoal_protocol::spec::NodeNetwork;

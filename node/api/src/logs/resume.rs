@@ -10,7 +10,7 @@
 use std::time::Duration;
 
 use shoal_containers::driver::{LogLine, LogQuery, LogStream};
-use shoal_control::backoff;
+use shoal_control::limits::backoff;
 use shoal_protocol::WallTime;
 
 /// Delay before a task that has no container yet is looked up again.

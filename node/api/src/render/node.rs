@@ -1,6 +1,6 @@
 //! Nodes in the format of Docker's API.
 
-use shoal_control::findings::one_line;
+use shoal_control::status::findings::one_line;
 use shoal_protocol::docker_api::{
     self, Description, EngineDescription, ManagerStatus, Node, NodeStatus, Plugin, Reachability,
     TlsInfo, Version,

@@ -1,6 +1,6 @@
 //! Services in the format of Docker's API.
 
-use shoal_control::schedule::is_suspended;
+use shoal_control::scheduling::schedule::is_suspended;
 use shoal_protocol::WallTime;
 use shoal_protocol::docker_api::{
     Endpoint, JobStatus, ScheduleStatus, Service, ServiceStatus, UpdateStatus, Version,

@@ -4,8 +4,8 @@ use std::fmt;
 use std::net::IpAddr;
 
 use axum::http::Extensions;
-use shoal_control::connections::client_key;
-use shoal_control::quota::Source;
+use shoal_control::limits::quota::Source;
+use shoal_control::network::connections::client_key;
 use shoal_protocol::NodeId;
 use shoal_protocol::token::Role;
 

@@ -10,7 +10,7 @@ use std::{fs, io};
 
 use axum::Router;
 use axum::serve::Listener;
-use shoal_control::quota::Limits;
+use shoal_control::limits::quota::Limits;
 use shoal_protocol::endpoint::{Endpoint, TcpEndpoint};
 use shoal_semaphore::FairSemaphore;
 use tokio::net::unix::SocketAddr;

@@ -9,7 +9,7 @@ use axum::{Extension, Json};
 use futures::{StreamExt, TryStreamExt, stream};
 use serde::Deserialize;
 use serde_json::Value;
-use shoal_control::quota::Limits;
+use shoal_control::limits::quota::Limits;
 use shoal_protocol::ServiceId;
 use shoal_protocol::image::{Reference, is_built};
 use shoal_protocol::spec::validate::read_template;

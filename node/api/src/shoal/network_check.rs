@@ -4,7 +4,7 @@ use axum::extract::{Query, Request, State};
 use axum::{Extension, Json};
 use futures::{StreamExt, stream};
 use serde::Deserialize;
-use shoal_control::quota::Limits;
+use shoal_control::limits::quota::Limits;
 use shoal_protocol::docker_api::{NodeReachability, TaskReachability};
 
 use crate::server::caller::{Caller, FromPeer};

@@ -1,5 +1,5 @@
 //! `GET /shoal/status/if-lost`: forecasts the effects of losing a node. This module collects what only the nodes
-//! themselves know, and leaves the rest to [`shoal_control::forecast`].
+//! themselves know, and leaves the rest to [`shoal_control::scheduling::forecast`].
 
 use std::collections::BTreeSet;
 
@@ -7,8 +7,8 @@ use axum::Json;
 use axum::extract::{Query, State};
 use futures::{StreamExt, stream};
 use serde::Deserialize;
-use shoal_control::forecast::{Inventory, bind_sources};
-use shoal_control::images::digest_of;
+use shoal_control::scheduling::forecast::{Inventory, bind_sources};
+use shoal_control::storage::images::digest_of;
 use shoal_protocol::NodeId;
 use shoal_protocol::docker_api::NodeLoss;
 use tokio::sync::Semaphore;

@@ -2,7 +2,7 @@
 
 use axum::Json;
 use axum::extract::State;
-use shoal_control::forecast::Scene;
+use shoal_control::scheduling::forecast::Scene;
 use shoal_protocol::docker_api::{NodeChoice, NodeRequest, PlanRequest, PlanReview};
 use tokio::sync::Semaphore;
 

@@ -3,7 +3,7 @@
 use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
-use shoal_control::findings::{LOCAL, Problem};
+use shoal_control::status::findings::{LOCAL, Problem};
 use shoal_protocol::status::{LeaseReport, StatusReport};
 use shoal_protocol::value::UpdateState;
 

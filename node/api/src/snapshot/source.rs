@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
-use shoal_control::orchestrator::is_complete;
-use shoal_control::overlay::plan::virtual_addresses;
-use shoal_control::store::Store;
+use shoal_control::network::overlay::plan::virtual_addresses;
+use shoal_control::scheduling::orchestrator::is_complete;
+use shoal_control::state::store::Store;
 use shoal_protocol::docker_api::VirtualIp;
 use shoal_protocol::object::{Kind, ObjectHead, network};
 use shoal_protocol::record::{Key, SlotName};

@@ -3,8 +3,8 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use shoal_control::findings::{Findings, Problem, one_line};
-use shoal_control::renewal::Validity;
+use shoal_control::membership::renewal::Validity;
+use shoal_control::status::findings::{Findings, Problem, one_line};
 use shoal_protocol::lease::{LeaseId, VoterSet};
 use shoal_protocol::status::{LeaseReport, LinkReport, NodeReport, StatusReport};
 use shoal_protocol::value::{ImpairmentKind, NodeStatus};

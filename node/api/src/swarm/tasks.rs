@@ -7,7 +7,7 @@ use axum::response::Response;
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use serde::Deserialize;
-use shoal_control::orchestrator::Desired;
+use shoal_control::scheduling::orchestrator::Desired;
 use shoal_protocol::ServiceId;
 
 use crate::server::filters::Filters;

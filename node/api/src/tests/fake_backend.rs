@@ -400,7 +400,7 @@ impl LogsBackend for FakeBackend {
     }
 
     fn log_archive(&self) -> Arc<LogArchive> {
-        let policy = shoal_control::log_retention::Policy {
+        let policy = shoal_control::storage::log_retention::Policy {
             age_max: None,
             bytes_max: 0,
         };
@@ -469,7 +469,7 @@ impl ShoalBackend for FakeBackend {
         Ok(Vec::new())
     }
 
-    async fn scene(&self) -> Result<shoal_control::forecast::Scene, ApiError> {
+    async fn scene(&self) -> Result<shoal_control::scheduling::forecast::Scene, ApiError> {
         Err(ApiError::unsupported("a forecast"))
     }
 

@@ -16,7 +16,7 @@ use shoal_containers::driver::inventory::{
 use shoal_containers::driver::volumes::{
     VolumeInfo, VolumeRemoval, VolumeSettings, VolumeUser, Volumes,
 };
-use shoal_control::images::GcPolicy;
+use shoal_control::storage::images::GcPolicy;
 use shoal_control::task::ContainerPlan;
 use shoal_control::task::health::HealthStatus;
 use shoal_protocol::image::Reference;

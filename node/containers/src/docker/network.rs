@@ -13,7 +13,7 @@ use bollard::models::{
 };
 use bollard::query_parameters::{ListContainersOptionsBuilder, ListNetworksOptionsBuilder};
 use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
-use shoal_control::overlay::Attachment;
+use shoal_control::network::overlay::Attachment;
 use shoal_control::task::ContainerPlan;
 use shoal_control::task::plan::{LABEL_CLUSTER, LABEL_NETWORK};
 use shoal_network::kernel;

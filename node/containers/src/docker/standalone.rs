@@ -13,8 +13,8 @@ use bollard::models::{
 };
 use bollard::query_parameters::{EventsOptionsBuilder, ListContainersOptionsBuilder};
 use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
-use shoal_control::overlay::Attachment;
-use shoal_control::overlay::standalone::{Standalone, StandaloneEndpoint};
+use shoal_control::network::overlay::Attachment;
+use shoal_control::network::overlay::standalone::{Standalone, StandaloneEndpoint};
 use shoal_control::task::plan::{LABEL_NETWORK, LABEL_NODE, LABEL_TASK};
 use shoal_protocol::{NodeId, ObjectId, TaskId};
 

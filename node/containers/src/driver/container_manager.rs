@@ -15,7 +15,7 @@ use async_trait::async_trait;
 use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use shoal_control::overlay::Attachment;
+use shoal_control::network::overlay::Attachment;
 use shoal_protocol::object::network::{Block, NetworkRequest};
 use shoal_protocol::spec::{
     ContainerSpec, Limits, LogDriver, NodeNetwork, PublishedPort, Transport,

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use async_trait::async_trait;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
-use shoal_control::images::GcPolicy;
+use shoal_control::storage::images::GcPolicy;
 pub use shoal_images::archive::TarStream;
 pub use shoal_images::registry::{
     Descriptor, InsecureRegistry, Mirror, PlatformName, RegistryError, RegistrySettings, Resolved,

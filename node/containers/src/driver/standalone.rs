@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use async_trait::async_trait;
 use futures::stream::BoxStream;
-use shoal_control::overlay::Attachment;
-use shoal_control::overlay::standalone::Standalone;
+use shoal_control::network::overlay::Attachment;
+use shoal_control::network::overlay::standalone::Standalone;
 use shoal_protocol::TaskId;
 
 use super::DriverError;

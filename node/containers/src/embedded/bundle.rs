@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
-use shoal_control::overlay::Attachment;
+use shoal_control::network::overlay::Attachment;
 use shoal_control::task::health::{HealthStatus, Policy};
 use shoal_control::task::{ContainerPlan, Running};
 use shoal_fs::{is_corrupt, read_json, remove_tree, write_json, write_json_durably};

@@ -12,7 +12,7 @@ use shoal_protocol::{ClusterId, NodeId};
 
 use crate::faults::Faults;
 use crate::lease;
-use crate::stale_state::lineage_switch::LostChanges;
+use crate::state::stale_state::lineage_switch::LostChanges;
 
 /// The input of [`super::Control::new`].
 #[derive(Debug, Clone)]
@@ -38,7 +38,7 @@ pub struct Boot {
     pub restarted: bool,
     /// Time after which a voter that is down loses its vote to another manager.
     pub voter_timeout: Duration,
-    /// Largest cluster size at which all nodes are linked to each other: see [`crate::topology`].
+    /// Largest cluster size at which all nodes are linked to each other: see [`crate::membership::topology`].
     pub mesh_limit: usize,
     /// The status that this node reports of itself.
     pub status: NodeStatus,

@@ -1,7 +1,7 @@
 //! The write path of the catalog: from a user's request to a write that a majority of the voters has stored.
 //!
 //! `requests` forwards a write to the holder of the catalog lease. There the `proposer` checks it with `write_rules`
-//! and sends it to the `acceptor` of each voter. [`crate::catalog`] has the rules of consensus.
+//! and sends it to the `acceptor` of each voter. [`crate::state::catalog`] has the rules of consensus.
 
 pub(super) mod acceptor;
 mod address_shares;

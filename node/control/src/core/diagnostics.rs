@@ -6,7 +6,7 @@ use shoal_protocol::{Key, NodeId, ServiceId};
 
 use super::telemetry::Notice;
 use crate::lease::Leases;
-use crate::store::Store;
+use crate::state::store::Store;
 
 /// Upper bound on the refused values that are kept. Further ones are only logged.
 const REFUSED_MAX: usize = 64;

@@ -15,14 +15,14 @@ use shoal_protocol::value::{Impairment, NodeStatus};
 use shoal_protocol::write::{Write, WriteError, Written};
 use shoal_protocol::{Key, Level, NodeId, ObjectId, ServiceId, TaskId};
 
-use crate::http::table::HttpTable;
 use crate::lease;
-use crate::overlay::Attachment;
-use crate::overlay::standalone::Standalone;
-use crate::routes::RouteTable;
-use crate::stale_state::lineage_switch::LostChanges;
+use crate::membership::view::{PathSample, ProbeOutcome};
+use crate::network::http::table::HttpTable;
+use crate::network::overlay::Attachment;
+use crate::network::overlay::standalone::Standalone;
+use crate::network::routes::RouteTable;
+use crate::state::stale_state::lineage_switch::LostChanges;
 use crate::task::{DriverCall, DriverReport, FoundContainer};
-use crate::view::{PathSample, ProbeOutcome};
 
 /// Identifies a write request until its response. The caller chooses it.
 pub type RequestId = u64;
@@ -128,7 +128,7 @@ pub enum Event {
     /// The status that this node reports of itself has changed.
     Status(Box<NodeStatus>),
     /// A check of this node's disks and container runtime has finished or timed out; `None` if it passed. One is due
-    /// every [`crate::fitness::CHECK_INTERVAL`].
+    /// every [`crate::membership::fitness::CHECK_INTERVAL`].
     Checked(Option<Impairment>),
     /// The machine is shutting down, so its containers are about to exit.
     ShuttingDown,
@@ -272,11 +272,11 @@ pub enum Action {
         service: ServiceId,
     },
     /// Set up this node's part of the overlay networks according to this plan. It replaces the previous one.
-    Overlay(Box<crate::overlay::Plan>),
+    Overlay(Box<crate::network::overlay::Plan>),
     /// Keep volumes and their standby copies according to this plan. It replaces the previous one.
-    Volumes(Box<crate::volumes::plan::Plan>),
+    Volumes(Box<crate::storage::volumes::plan::Plan>),
     /// Stop the writers of volumes when these leases expire, even if the daemon has died by then.
-    VolumeLeases(crate::volumes::fence::VolumeLeases),
+    VolumeLeases(crate::storage::volumes::fence::VolumeLeases),
     /// Prepare the engine's part of these networks, because standalone containers run in them.
     OpenNetworks(Vec<Attachment>),
     /// Begin the lineage that [`super::Control::supersede_strays`] returns, as for a recovery. Repeated until that is

@@ -23,7 +23,7 @@ use super::leadership::Leadership;
 use super::membership::nodes::Nodes;
 use super::outbox::Outbox;
 use crate::lease::Leases;
-use crate::store::Store;
+use crate::state::store::Store;
 
 /// Time after which a missing write is requested again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);

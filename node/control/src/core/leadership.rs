@@ -14,11 +14,11 @@ use shoal_protocol::{NodeId, Stamp, Time};
 use super::boot::Boot;
 use super::membership::nodes::Nodes;
 use super::membership::roles::Roles;
-use crate::fitness;
 use crate::lease::{self, Leases, Renewals};
-use crate::store::Store;
-use crate::view::Health;
-use crate::volumes::fence;
+use crate::membership::fitness;
+use crate::membership::view::Health;
+use crate::state::store::Store;
+use crate::storage::volumes::fence;
 use terms::Terms;
 
 mod terms;

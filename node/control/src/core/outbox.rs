@@ -13,7 +13,7 @@ use shoal_protocol::{Key, NodeId, Stamp, Time};
 use super::diagnostics::DiskErrors;
 use super::event::{Action, PersistBatch, SpaceNeeded};
 use super::telemetry::{Notice, TelemetryBatch};
-use crate::store::key_kinds::is_catalog;
+use crate::state::store::key_kinds::is_catalog;
 
 /// Upper bound on the bytes of record bodies in one message. Further records go into further messages.
 const DELTA_BYTES_MAX: usize = 256 * 1024;

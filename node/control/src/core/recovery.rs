@@ -19,13 +19,13 @@ use super::bootstrap::{record, voters_stamp};
 use super::membership::nodes::Nodes;
 use super::membership::roles::Roles;
 use super::replication::replica::Replica;
-use crate::clock_skew::ClockSkew;
-use crate::fitness;
 use crate::lease::{Durable, Granted, Holder, Leases};
-use crate::stale_state::lineage_switch;
-use crate::store::Store;
-use crate::store::key_kinds::{has_lineage, lease_of};
-use crate::view::Health;
+use crate::membership::clock_skew::ClockSkew;
+use crate::membership::fitness;
+use crate::membership::view::Health;
+use crate::state::stale_state::lineage_switch;
+use crate::state::store::Store;
+use crate::state::store::key_kinds::{has_lineage, lease_of};
 
 /// Smallest number of `Version.Index` values that are skipped. A client may have read an index from the lost part of
 /// the cluster, and that index must not match anything that is written later.

@@ -8,8 +8,8 @@ use shoal_protocol::record::Key;
 use shoal_protocol::value::SlotTask;
 use shoal_protocol::{Kind, NodeId, ObjectId, ServiceId, TaskId, TaskState};
 
-use crate::images::spares::Keepers;
-use crate::store::Store;
+use crate::state::store::Store;
+use crate::storage::images::spares::Keepers;
 use crate::task::plan;
 
 /// The reason why a node does not get a secret, config or credentials.

@@ -10,7 +10,7 @@ use shoal_protocol::tls::TLS_TAG;
 use shoal_protocol::{Key, NodeId, ServiceId};
 
 use crate::lease::Renewals;
-use crate::view::Health;
+use crate::membership::view::Health;
 
 /// Upper bound on the collected keys. If more have changed, [`ChangeFeed::missed`] is set.
 pub const CHANGES_MAX: usize = 4096;
@@ -160,7 +160,7 @@ mod tests {
     use super::*;
     use crate::core::testing::{Disk, at, run, single_manager};
     use crate::core::{Control, Event};
-    use crate::store::Store;
+    use crate::state::store::Store;
 
     const PEER: NodeId = NodeId(2);
 

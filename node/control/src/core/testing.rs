@@ -37,7 +37,7 @@ pub(super) fn boot(status: NodeStatus) -> Boot {
         lost_changes: None,
         restarted: false,
         voter_timeout: std::time::Duration::from_secs(30),
-        mesh_limit: crate::topology::MESH_LIMIT_DEFAULT,
+        mesh_limit: crate::membership::topology::MESH_LIMIT_DEFAULT,
         status,
         serves_host_ports: false,
         addresses: BTreeMap::new(),

@@ -1,4 +1,4 @@
-//! Runs the decisions of [`crate::volumes`] when their inputs have changed.
+//! Runs the decisions of [`crate::storage::volumes`] when their inputs have changed.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -8,10 +8,10 @@ use shoal_protocol::write::Write;
 use shoal_protocol::{Key, NodeId, Now, Time};
 
 use super::membership::nodes::Nodes;
-use crate::store::Store;
-use crate::view::Health;
-use crate::volumes::plan::Plan;
-use crate::volumes::{Facts, Liveness, fence, inherited_copies, records};
+use crate::membership::view::Health;
+use crate::state::store::Store;
+use crate::storage::volumes::plan::Plan;
+use crate::storage::volumes::{Facts, Liveness, fence, inherited_copies, records};
 
 /// Interval at which the holder of the catalog lease reviews the records, which also depend on time and health.
 const REVIEW_INTERVAL: Duration = Duration::from_millis(250);

@@ -4,7 +4,7 @@ use shoal_protocol::Time;
 use shoal_protocol::lease::Ballot;
 
 use super::Leases;
-pub use crate::stale_state::disk_trust::DiskTrust;
+pub use crate::state::stale_state::disk_trust::DiskTrust;
 
 /// Added to the incarnation after a rollback. It exceeds the number of starts that any machine could have forgotten.
 const FORGOTTEN_STARTS: u64 = 1 << 20;

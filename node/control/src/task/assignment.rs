@@ -10,7 +10,7 @@ use shoal_protocol::value::NodeStatus;
 use shoal_protocol::{ClusterId, NodeId, ServiceId, TaskState};
 
 use super::admission::Capacity;
-use crate::overlay::Attachment;
+use crate::network::overlay::Attachment;
 
 /// The identity and the capacity of this node.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -18,7 +18,7 @@ use shoal_protocol::{Now, ServiceId, TaskState, Time, WallTime};
 use super::health::HealthStatus;
 use super::readiness::Readiness;
 use super::{DriverReport, FoundContainer, FoundState, Running};
-use crate::backoff;
+use crate::limits::backoff;
 
 /// Number of failed attempts to stop a container after which it is removed by force, including its output.
 pub const STOP_ATTEMPTS_MAX: u32 = 3;

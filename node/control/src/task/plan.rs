@@ -12,7 +12,7 @@ use shoal_protocol::spec::{
 use shoal_protocol::{Kind, ObjectId, TaskId};
 
 use super::{Assignment, ContainerPlan, NodeIdentity, PlannedFile, PreStop, ServiceAnnotations};
-use crate::overlay::Attachment;
+use crate::network::overlay::Attachment;
 
 /// Upper bound on the time that a task's connections get to close before its stop signal is sent.
 pub const DRAIN_MAX: Duration = Duration::from_secs(5);

@@ -11,7 +11,7 @@ use shoal_protocol::spec::{ContainerSpec, volume_sharing};
 use shoal_protocol::value::TaskReport;
 
 use super::ServiceAnnotations;
-use crate::data::writers::holds_data;
+use crate::storage::data::writers::holds_data;
 
 /// Storage that a task writes to on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]

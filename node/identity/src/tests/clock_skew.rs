@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use shoal_control::core;
-use shoal_control::renewal::{Renewal, Source, Validity, may_replace};
+use shoal_control::membership::renewal::{Renewal, Source, Validity, may_replace};
 use shoal_protocol::value::ClusterObject;
 use shoal_protocol::{NodeId, Now, Time};
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream::{self, StreamExt};
-use shoal_control::quota::Limits;
+use shoal_control::limits::quota::Limits;
 use shoal_fs::TempFile;
 use shoal_protocol::NodeId;
 use shoal_protocol::image::is_digest;

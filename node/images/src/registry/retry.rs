@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use shoal_control::backoff;
+use shoal_control::limits::backoff;
 use shoal_protocol::WallTime;
 
 use super::RegistryError;

@@ -1,8 +1,10 @@
-//! Garbage collection of unused images, one at a time. [`shoal_control::images`] decides which.
+//! Garbage collection of unused images, one at a time. [`shoal_control::storage::images`] decides which.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use shoal_control::images::{DiskSpace, GcPolicy, Reason, Usage, mark_needed, next_to_remove};
+use shoal_control::storage::images::{
+    DiskSpace, GcPolicy, Reason, Usage, mark_needed, next_to_remove,
+};
 use shoal_protocol::WallTime;
 use shoal_protocol::image::is_built;
 

@@ -1,6 +1,6 @@
 //! Tags images.
 
-use shoal_control::images::Usage;
+use shoal_control::storage::images::Usage;
 use shoal_protocol::image::Reference;
 
 use super::{ChangeGuard, ImageStore};

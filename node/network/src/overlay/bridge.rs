@@ -19,7 +19,7 @@ use rtnetlink::packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage,
 };
 use rtnetlink::{Handle, IpVersion, LinkUnspec, LinkVeth};
-use shoal_control::overlay::{Attachment, Plan, PlannedNetwork};
+use shoal_control::network::overlay::{Attachment, Plan, PlannedNetwork};
 use shoal_protocol::subnet::Subnet;
 use shoal_protocol::{NodeId, ObjectId};
 use tokio::runtime;

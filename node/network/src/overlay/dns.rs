@@ -19,7 +19,7 @@ use hickory_proto::op::{Edns, Message, MessageType, Query, ResponseCode};
 use hickory_proto::rr::rdata::{A, AAAA, PTR};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
 use rand::seq::SliceRandom;
-use shoal_control::overlay::{Lookup, Plan};
+use shoal_control::network::overlay::{Lookup, Plan};
 use shoal_protocol::TaskId;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -411,7 +411,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use hickory_proto::op::{OpCode, Query};
-    use shoal_control::overlay::PlannedNetwork;
+    use shoal_control::network::overlay::PlannedNetwork;
     use shoal_protocol::ObjectId;
 
     use super::*;

@@ -17,7 +17,7 @@ use std::fmt::Write;
 use std::net::Ipv4Addr;
 
 use sha2::{Digest, Sha256};
-use shoal_control::overlay::{Plan, PlannedNetwork};
+use shoal_control::network::overlay::{Plan, PlannedNetwork};
 use shoal_protocol::NodeId;
 use shoal_protocol::ipv6::Ipv6Subnet;
 use shoal_protocol::subnet::Subnet;

@@ -1,4 +1,4 @@
-//! Applies the decisions of [`shoal_control::overlay::paths`]: devices, their peers, probes and signals.
+//! Applies the decisions of [`shoal_control::network::overlay::paths`]: devices, their peers, probes and signals.
 //!
 //! The devices are in the router and their UDP sockets in the host's namespace, so both outlive the daemon. At startup
 //! the daemon reads the paths back from the kernel, and changes only what differs.
@@ -9,8 +9,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use shoal_control::overlay::Plan;
-use shoal_control::overlay::paths::{Action, Event, PathConfig, Paths};
+use shoal_control::network::overlay::Plan;
+use shoal_control::network::overlay::paths::{Action, Event, PathConfig, Paths};
 use shoal_protocol::overlay_path::{Listener, Obstacle, Obstacles, PathKind};
 use shoal_protocol::{NodeId, Time};
 use tokio::sync::{mpsc, watch};

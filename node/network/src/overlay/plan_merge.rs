@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use shoal_control::overlay::{Plan, PlannedNetwork};
+use shoal_control::network::overlay::{Plan, PlannedNetwork};
 
 /// The two plans of a node.
 #[derive(Default)]

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use futures::{StreamExt, stream};
-use shoal_control::overlay::Neighbour;
+use shoal_control::network::overlay::Neighbour;
 use shoal_protocol::docker_api::TaskReachability;
 use tokio::net::TcpSocket;
 use tokio::time::timeout;

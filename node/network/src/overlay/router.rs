@@ -17,7 +17,7 @@ use futures::TryStreamExt;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressMessage};
 use rtnetlink::packet_route::link::LinkMessage;
 use rtnetlink::{Handle, LinkUnspec};
-use shoal_control::overlay::{Attachment, Plan};
+use shoal_control::network::overlay::{Attachment, Plan};
 use shoal_protocol::ipv6::Ipv6Subnet;
 use shoal_protocol::subnet::Subnet;
 use shoal_protocol::{NodeId, TaskId};

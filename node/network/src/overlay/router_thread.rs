@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
-use shoal_control::overlay::{Attachment, Plan};
+use shoal_control::network::overlay::{Attachment, Plan};
 use shoal_protocol::docker_api::TaskReachability;
 use shoal_protocol::{NodeId, TaskId};
 use tokio::runtime::{self, Handle};

@@ -14,10 +14,10 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use shoal_control::overlay::Plan;
-use shoal_control::overlay::backlog::Backlog;
-use shoal_control::overlay::paths::{Candidate, Event};
-use shoal_control::token_bucket::TokenBucket;
+use shoal_control::limits::token_bucket::TokenBucket;
+use shoal_control::network::overlay::Plan;
+use shoal_control::network::overlay::backlog::Backlog;
+use shoal_control::network::overlay::paths::{Candidate, Event};
 use shoal_protocol::overlay_path::Signal;
 use shoal_protocol::{NodeId, Time, codec};
 use tokio::io::unix::AsyncFd;

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
-use shoal_control::routes::Backend;
+use shoal_control::network::routes::Backend;
 use shoal_protocol::TaskId;
 
 use super::{Counter, Labels};

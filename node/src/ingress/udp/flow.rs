@@ -6,9 +6,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use shoal_control::connections::client_key;
-use shoal_control::flows::{Answer, FlowId, FlowKey};
-use shoal_control::routes::Backend;
+use shoal_control::network::connections::client_key;
+use shoal_control::network::flows::{Answer, FlowId, FlowKey};
+use shoal_control::network::routes::Backend;
 use shoal_network::port_socket::PortSocket;
 use shoal_protocol::TaskId;
 use shoal_semaphore::Permit;

@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use shoal_control::http::acme::{Acme, Call, Failure, Operation, Reply, Step};
-use shoal_control::http::maintenance::{self, Work};
+use shoal_control::network::http::acme::{Acme, Call, Failure, Operation, Reply, Step};
+use shoal_control::network::http::maintenance::{self, Work};
 use shoal_identity::Purpose;
 use shoal_protocol::lease::LeaseId;
 use shoal_protocol::tls::{Account, Site, TlsChange, TlsRecord};

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use rand::seq::IndexedRandom;
-use shoal_control::backoff;
-use shoal_control::http::table::{HttpTable, SiteKeys};
+use shoal_control::limits::backoff;
+use shoal_control::network::http::table::{HttpTable, SiteKeys};
 use shoal_protocol::{Key, TaskId};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;

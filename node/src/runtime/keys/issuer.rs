@@ -5,7 +5,7 @@ use std::fmt::Display;
 use std::net::SocketAddr;
 
 use shoal_control::core::{Trust, keys};
-use shoal_control::renewal::Source;
+use shoal_control::membership::renewal::Source;
 use shoal_identity::{Membership, Root};
 use shoal_protocol::settings::CERTIFICATE_DEFAULT;
 use shoal_protocol::token::{Role, RoleGrant};

@@ -1,11 +1,11 @@
-//! Renews this node's certificate. Performs what [`shoal_control::renewal`] decides.
+//! Renews this node's certificate. Performs what [`shoal_control::membership::renewal`] decides.
 //!
 //! The new certificate is stored before it is used. Open connections continue with it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use shoal_control::renewal::{Renewal, Source, Validity, may_replace};
+use shoal_control::membership::renewal::{Renewal, Source, Validity, may_replace};
 use shoal_identity::{IdentityError, KeysAtRest, Lock, Membership, NodeKey, Root};
 use shoal_protocol::settings::CERTIFICATE_DEFAULT;
 use shoal_protocol::token::Role;

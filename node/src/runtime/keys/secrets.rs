@@ -4,7 +4,7 @@
 //! tasks.
 
 use shoal_control::core::{AccessError, secret_access};
-use shoal_control::images::spares::Keepers;
+use shoal_control::storage::images::spares::Keepers;
 use shoal_identity::{IdentityError, Purpose, open_secret, seal_secret};
 use shoal_protocol::object::{FileSpec, Sealed};
 use shoal_protocol::token::Role;

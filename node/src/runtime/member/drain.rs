@@ -1,5 +1,5 @@
 //! Drains this node before a shutdown or leave, and reactivates it after a restart. Performs what
-//! [`shoal_control::drain`] decides.
+//! [`shoal_control::membership::drain`] decides.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use axum::extract::Request;
 use axum::http::Method;
 use shoal_api::{ApiError, read_error_message};
 use shoal_control::core::Control;
-use shoal_control::drain::{Drain, DrainOutcome, DrainRequest, DrainStatus};
+use shoal_control::membership::drain::{Drain, DrainOutcome, DrainRequest, DrainStatus};
 use shoal_protocol::token::Role;
 use shoal_protocol::write::{Write, WriteError, Written};
 use shoal_protocol::{NodeId, Time};

@@ -1,13 +1,13 @@
-//! Connects the [link-state table](shoal_control::links) to the transport and to gossip, and performs what it decides.
+//! Connects the [link-state table](shoal_control::membership::links) to the transport and to gossip, and performs what it decides.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use shoal_control::core::Event;
-use shoal_control::findings::Findings;
-use shoal_control::links::{Action, Links, MtuOutcome, PeerSample};
-use shoal_control::view::Health;
+use shoal_control::membership::links::{Action, Links, MtuOutcome, PeerSample};
+use shoal_control::membership::view::Health;
+use shoal_control::status::findings::Findings;
 use shoal_protocol::NodeId;
 use shoal_protocol::message::PeerMessage;
 use tokio::sync::{mpsc, watch};

@@ -1,10 +1,10 @@
 //! Peer discovery: finds members whose addresses have changed, by multicast and DNS. Performs what
-//! [`shoal_control::discovery`] decides.
+//! [`shoal_control::membership::discovery`] decides.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use shoal_control::discovery::{Action, Discovery, Event};
+use shoal_control::membership::discovery::{Action, Discovery, Event};
 use shoal_protocol::discovery::Announcement;
 use shoal_protocol::{ClusterId, NodeId, Time};
 use tokio::sync::{Semaphore, mpsc};

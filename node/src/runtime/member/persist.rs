@@ -266,7 +266,7 @@ mod tests {
                 epoch: 1,
                 seq,
             };
-            shoal_control::store::Store::seal(key, stamp, NodeId(1), None).unwrap()
+            shoal_control::state::store::Store::seal(key, stamp, NodeId(1), None).unwrap()
         };
         let batch = |records: Vec<Record>, removed: Vec<Key>| PersistBatch {
             records,

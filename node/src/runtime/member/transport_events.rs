@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use shoal_control::core::Event;
-use shoal_control::discovery;
+use shoal_control::membership::discovery;
 use shoal_protocol::NodeId;
 use shoal_protocol::message::PeerMessage;
 use shoal_protocol::token::{Role, RoleGrant};

@@ -1,5 +1,5 @@
 //! Searches a peer's seeds for its cluster, and responds to the other peers that do the same. The search ends when it
-//! has a join token, or when [`shoal_control::founding`] decides that this node bootstraps the cluster.
+//! has a join token, or when [`shoal_control::membership::founding`] decides that this node bootstraps the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use shoal_control::founding::{Answer, Founding};
+use shoal_control::membership::founding::{Answer, Founding};
 use shoal_identity::PeerSecret;
 use shoal_protocol::NodeId;
 use shoal_protocol::token::JoinToken;

@@ -11,7 +11,7 @@ use shoal_api::AddressOptions;
 use shoal_control::core::recovery::{self, LineageStart, Recovered};
 use shoal_control::core::{Event, PersistBatch};
 use shoal_control::lease::Durable;
-use shoal_control::view::ProbeOutcome;
+use shoal_control::membership::view::ProbeOutcome;
 use shoal_identity::{Backup, ClusterSecrets, Membership, NodeKey, Root};
 use shoal_protocol::catalog::HistoryReport;
 use shoal_protocol::message::PeerMessage;

@@ -9,7 +9,7 @@ use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
-use shoal_control::links::REPORT_LINKS_MAX;
+use shoal_control::membership::links::REPORT_LINKS_MAX;
 use shoal_protocol::docker_api::{LinkPath, PeerLink};
 
 /// The links at the last update. Clones share them.

@@ -248,7 +248,7 @@ async fn one_of_each(all: &AllMetrics) {
         .unwrap();
     all.shells
         .health
-        .record(PEER, shoal_control::view::Health::Suspect);
+        .record(PEER, shoal_control::membership::view::Health::Suspect);
     let link = PeerLink {
         round_trip_ms: Some(1.0),
         loss: Some(0.0),

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 
 use libp2p::PeerId;
 use libp2p::swarm::{ConnectionId, Stream, StreamProtocol};
-use shoal_control::connections::client_key;
-use shoal_control::dialer;
-use shoal_control::view::ProbeOutcome;
+use shoal_control::membership::dialer;
+use shoal_control::membership::view::ProbeOutcome;
+use shoal_control::network::connections::client_key;
 use shoal_identity::Certificate;
 use shoal_protocol::{Level, NodeId};
 use tokio::sync::oneshot;

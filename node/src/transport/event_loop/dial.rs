@@ -1,4 +1,4 @@
-//! Dials members, seeds and probes, and reports the outcomes to the [`Dialer`](shoal_control::dialer::Dialer).
+//! Dials members, seeds and probes, and reports the outcomes to the [`Dialer`](shoal_control::membership::dialer::Dialer).
 
 use std::error::Error;
 use std::io;
@@ -8,8 +8,8 @@ use std::time::Instant;
 use libp2p::swarm::dial_opts::DialOpts;
 use libp2p::swarm::{ConnectionId, DialError};
 use libp2p::{Multiaddr, PeerId};
-use shoal_control::dialer::Outcome;
-use shoal_control::view::{PathSample, ProbeOutcome};
+use shoal_control::membership::dialer::Outcome;
+use shoal_control::membership::view::{PathSample, ProbeOutcome};
 use shoal_protocol::{NodeId, Time};
 use tokio::sync::oneshot;
 

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use libp2p::StreamProtocol;
-use shoal_control::quota::Limits;
+use shoal_control::limits::quota::Limits;
 use shoal_protocol::{Level, NodeId};
 use shoal_semaphore::Permit;
 use tokio::io::{AsyncRead, AsyncWrite, BufReader};

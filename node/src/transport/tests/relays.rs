@@ -1,6 +1,6 @@
 //! Tests of links through a relay, and of probes of the path MTU.
 
-use shoal_control::links::MtuOutcome;
+use shoal_control::membership::links::MtuOutcome;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpSocket;
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use rustix::thread::{UnshareFlags, unshare_unsafe};
-use shoal_control::overlay::{Attachment, MTU_DEFAULT, Plan, PlannedNetwork};
+use shoal_control::network::overlay::{Attachment, MTU_DEFAULT, Plan, PlannedNetwork};
 use shoal_network::overlay::{Links, Outgoing, bridge};
 use shoal_protocol::ObjectId;
 use shoal_protocol::address::Share;

@@ -1,5 +1,5 @@
 //! Sends this node's leases and writers to the [`watchdog`], and lets no writer start that the watchdog does not know.
-//! [`shoal_control::volumes::fence`] decides on the leases.
+//! [`shoal_control::storage::volumes::fence`] decides on the leases.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use shoal_containers::driver::volumes::VolumeWriter;
-use shoal_control::volumes::fence::{Lease, VolumeLeases};
+use shoal_control::storage::volumes::fence::{Lease, VolumeLeases};
 use shoal_protocol::TaskId;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;

@@ -5,8 +5,8 @@ use std::io;
 use std::path::Path;
 
 use shoal_containers::driver::volumes::VolumeInfo;
+use shoal_control::storage::volumes::plan::{Inventory, Step};
 use shoal_control::task::lifecycle::ellipsize;
-use shoal_control::volumes::plan::{Inventory, Step};
 use shoal_protocol::NodeId;
 use shoal_protocol::spec::image_volumes::keeper;
 use shoal_protocol::spec::mount::COPY_SUFFIX;

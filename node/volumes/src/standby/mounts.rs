@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use shoal_containers::clock::wall_now;
 use shoal_control::core::AccessError;
-use shoal_control::volumes::plan::{Inventory, Plan, Step};
+use shoal_control::storage::volumes::plan::{Inventory, Plan, Step};
 use shoal_images::archive::{TarStream, pack, stream_from_writer};
 use shoal_protocol::spec::mount::VolumeOptions;
 use shoal_protocol::spec::standby::TIME_VARIABLE;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use futures::StreamExt;
 use shoal_containers::clock::wall_now;
 use shoal_containers::driver::volumes::{VolumeSettings, tree_bytes};
-use shoal_control::volumes::plan::Replication;
+use shoal_control::storage::volumes::plan::Replication;
 use shoal_images::archive::{TarStream, blocking_reader};
 use shoal_protocol::volume::{Identity, StandbyCopy};
 use shoal_protocol::{Level, NodeId, WallTime};

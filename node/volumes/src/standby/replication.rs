@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use shoal_control::backoff;
-use shoal_control::volumes::plan::Replication;
+use shoal_control::limits::backoff;
+use shoal_control::storage::volumes::plan::Replication;
 use shoal_protocol::NodeId;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;

@@ -10,7 +10,7 @@ use async_trait::async_trait;
 use futures::{StreamExt, TryStreamExt};
 use rand::RngExt;
 use shoal_containers::embedded::LazyStorage;
-use shoal_control::volumes::plan::{Plan, Replication};
+use shoal_control::storage::volumes::plan::{Plan, Replication};
 use shoal_images::archive::TarStream;
 use shoal_protocol::spec::standby::StandbyPolicy;
 use shoal_protocol::volume::{Identity, VolumeRecord};

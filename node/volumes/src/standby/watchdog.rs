@@ -18,7 +18,7 @@ use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 use shoal_containers::driver::volumes::VolumeWriter;
 use shoal_containers::embedded::cgroup;
-use shoal_control::volumes::fence::{Deadlines, VolumeLeases};
+use shoal_control::storage::volumes::fence::{Deadlines, VolumeLeases};
 use shoal_protocol::Time;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use shoal_containers::clock::wall_now;
-use shoal_control::backoff;
+use shoal_control::limits::backoff;
+use shoal_control::storage::volumes::plan::{Inventory, Plan, Step};
 use shoal_control::task::lifecycle::ellipsize;
-use shoal_control::volumes::plan::{Inventory, Plan, Step};
 use shoal_protocol::volume::ERROR_BYTES_MAX;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;

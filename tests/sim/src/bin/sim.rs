@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
-use shoal_control::topology::MESH_LIMIT_DEFAULT;
+use shoal_control::membership::topology::MESH_LIMIT_DEFAULT;
 use shoal_sim::{Coverage, Invariant, Options, Scenario, Violation, trace};
 
 /// Upper bound on the seeds that are printed for each kind of violation.

@@ -7,9 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use shoal_control::core::volumes::with_facts;
-use shoal_control::data::abandoned_volumes;
-use shoal_control::volumes::health;
-use shoal_control::volumes::promotion::{self, Request};
+use shoal_control::storage::data::abandoned_volumes;
+use shoal_control::storage::volumes::health;
+use shoal_control::storage::volumes::promotion::{self, Request};
 use shoal_protocol::Time;
 use shoal_protocol::lease::LeaseId;
 use shoal_protocol::write::Write;

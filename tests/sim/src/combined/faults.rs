@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use shoal_control::fitness;
+use shoal_control::membership::fitness;
 use shoal_protocol::spec::Availability;
 
 use crate::host::Host;

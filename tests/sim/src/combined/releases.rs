@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use shoal_control::store::Store;
+use shoal_control::state::store::Store;
 use shoal_protocol::Time;
 use shoal_protocol::lease::LeaseId;
 use shoal_protocol::value::UpdateState;

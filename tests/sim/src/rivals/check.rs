@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use shoal_control::store::Store;
+use shoal_control::state::store::Store;
 use shoal_protocol::{ServiceId, Time};
 
 use super::{Attempt, LISTS, Operation, Reply, tags_of};

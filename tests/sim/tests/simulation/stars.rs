@@ -1,6 +1,6 @@
 //! Clusters that are too large for a mesh.
 
-use shoal_control::view::Health;
+use shoal_control::membership::view::Health;
 use shoal_sim::{Scenario, upgrades};
 
 use super::*;

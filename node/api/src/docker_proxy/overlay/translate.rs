@@ -10,7 +10,7 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use shoal_containers::docker::network::{NETWORK_NAME_PREFIX, engine_names};
-use shoal_control::overlay::Attachment;
+use shoal_control::network::overlay::Attachment;
 use shoal_control::task::plan::LABEL_NODE;
 use shoal_network::resolv_conf::ResolvConf;
 use shoal_protocol::object::network::NetworkState;

@@ -11,8 +11,8 @@ use axum::response::Response;
 use axum::routing::get_service;
 use axum::serve::Listener;
 use rustix::net::sockopt;
-use shoal_control::connections::client_key;
-use shoal_control::quota::Limits;
+use shoal_control::limits::quota::Limits;
+use shoal_control::network::connections::client_key;
 use shoal_protocol::endpoint::TcpEndpoint;
 use shoal_semaphore::{FairSemaphore, Permit};
 use tokio::io::AsyncWriteExt;
@@ -305,7 +305,7 @@ impl ClientConnection for TcpConnection {
 
 #[cfg(test)]
 mod tests {
-    use shoal_control::quota::Source;
+    use shoal_control::limits::quota::Source;
     use shoal_protocol::NodeId;
 
     use super::*;

@@ -8,7 +8,7 @@ use axum::http::StatusCode;
 use axum::{Extension, Json};
 use futures::{StreamExt, TryStreamExt};
 use serde::Deserialize;
-use shoal_control::volumes::promotion;
+use shoal_control::storage::volumes::promotion;
 use shoal_protocol::docker_api::{PauseEstimate, Promotion};
 use shoal_protocol::token::Role;
 use shoal_protocol::volume::{Identity, VolumeChange};

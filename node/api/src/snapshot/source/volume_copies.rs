@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use shoal_control::data::usage::Usage;
+use shoal_control::storage::data::usage::Usage;
 use shoal_protocol::spec::data_class::DataClass;
 use shoal_protocol::spec::image_volumes;
 use shoal_protocol::spec::node_loss::{TIMEOUT_WITH_DATA, has_policy};

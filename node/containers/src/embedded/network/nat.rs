@@ -25,7 +25,7 @@ use rtnetlink::packet_route::link::{InfoKind, LinkAttribute, LinkInfo, LinkMessa
 use rtnetlink::packet_route::route::{RouteMessage, RouteProtocol, RouteScope, RouteType};
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute};
 use rtnetlink::{IpVersion, RouteMessageBuilder};
-use shoal_control::backoff;
+use shoal_control::limits::backoff;
 use shoal_network::kernel::{EEXIST, ESRCH, has_ipv6, ignore_errno, name_of_link, nft};
 use shoal_network::netlink_monitor::NetlinkMonitor;
 use shoal_protocol::subnet::Subnet;

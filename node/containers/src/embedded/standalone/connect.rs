@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 use async_trait::async_trait;
 use futures::stream::{self, BoxStream, StreamExt};
-use shoal_control::overlay::Attachment;
-use shoal_control::overlay::standalone::Standalone;
+use shoal_control::network::overlay::Attachment;
+use shoal_control::network::overlay::standalone::Standalone;
 use shoal_protocol::spec::NodeNetwork;
 use shoal_protocol::spec::validate::NETWORKS_MAX;
 use shoal_protocol::{ObjectId, TaskId};

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use shoal_control::overlay::standalone::{Standalone, StandaloneEndpoint};
-use shoal_control::overlay::{Attachment, Plan, PlannedNetwork};
+use shoal_control::network::overlay::standalone::{Standalone, StandaloneEndpoint};
+use shoal_control::network::overlay::{Attachment, Plan, PlannedNetwork};
 use shoal_protocol::spec::NodeNetwork;
 use shoal_protocol::subnet::Subnet;
 
@@ -236,7 +236,7 @@ pub(super) fn cluster_view(bundle: &Bundle, is_running: bool) -> Option<Standalo
 
 #[cfg(test)]
 mod tests {
-    use shoal_control::overlay::Lookup;
+    use shoal_control::network::overlay::Lookup;
     use shoal_protocol::object::network::{Block, NetworkRequest};
     use shoal_protocol::{ObjectId, TaskId, WallTime};
 

@@ -4,7 +4,7 @@
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::sync::Arc;
 
-use shoal_control::overlay::Attachment;
+use shoal_control::network::overlay::Attachment;
 use shoal_protocol::spec::{NodeNetwork, PublishedPort, Transport};
 
 use super::endpoints::{self, endpoints};

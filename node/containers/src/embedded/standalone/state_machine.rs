@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use shoal_control::backoff::exponential;
+use shoal_control::limits::backoff::exponential;
 
 use crate::driver::Exit;
 use crate::driver::container_manager::{Restart, StandaloneRecord, WaitCondition};

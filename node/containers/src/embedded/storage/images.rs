@@ -9,7 +9,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use futures::FutureExt;
 use futures::stream::{BoxStream, StreamExt, TryStreamExt};
-use shoal_control::images::{GcPolicy, Reason};
+use shoal_control::storage::images::{GcPolicy, Reason};
 use shoal_images::archive::{TarStream, blocking_reader, decompress, stream_from_writer};
 use shoal_images::registry::RegistryError;
 use shoal_images::{PushError, push};

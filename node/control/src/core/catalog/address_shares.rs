@@ -11,10 +11,10 @@ use shoal_protocol::spec::ModeKind;
 use shoal_protocol::value::Value;
 use shoal_protocol::{Key, Kind, NodeId, ObjectId, ServiceId};
 
-use crate::allocator::shares::{Need, add_spares, allocate, is_nearly_full};
-use crate::overlay::plan::virtual_networks;
-use crate::overlay::standalone::address_limit;
-use crate::store::Store;
+use crate::network::allocator::shares::{Need, add_spares, allocate, is_nearly_full};
+use crate::network::overlay::plan::virtual_networks;
+use crate::network::overlay::standalone::address_limit;
+use crate::state::store::Store;
 
 /// The allocations that the replicated state requires.
 #[derive(Debug, Default)]
@@ -184,7 +184,7 @@ mod tests {
     use super::*;
     use crate::core::testing::{Disk, ME, at, run, single_manager};
     use crate::core::{Control, Event};
-    use crate::overlay::plan::virtual_addresses;
+    use crate::network::overlay::plan::virtual_addresses;
 
     const NETWORK: ObjectId = ObjectId(5);
     const OTHER: NodeId = NodeId(2);

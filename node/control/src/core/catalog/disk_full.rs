@@ -8,7 +8,7 @@ use shoal_protocol::value::Value;
 use shoal_protocol::write::Write;
 use shoal_protocol::{Key, ServiceId};
 
-use crate::store::Store;
+use crate::state::store::Store;
 
 /// Returns whether a write may need more space: it creates an object, or changes a service without reducing its tasks.
 pub(crate) fn write_needs_space(write: &Write, store: &Store) -> bool {

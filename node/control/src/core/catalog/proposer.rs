@@ -7,7 +7,7 @@
 //! 2. Then it processes its queue of writes. Each proposal follows the last decided write, so a write is only
 //!    validated once the previous one is decided.
 //!
-//! [`write_rules`] decides what a write changes, [`crate::catalog`] which proposals a voter stores and what a new
+//! [`write_rules`] decides what a write changes, [`crate::state::catalog`] which proposals a voter stores and what a new
 //! holder has to finish.
 
 use std::collections::{BTreeSet, VecDeque};
@@ -25,13 +25,13 @@ use super::address_shares::{self, Changes};
 use super::origin::Origin;
 use super::quorum_read::QuorumRead;
 use super::write_rules::{self, PlannedWrite, WriteVersion};
-use crate::catalog::TakeoverStep;
 use crate::core::leadership::Leadership;
 use crate::core::membership::nodes::Nodes;
 use crate::core::outbox::Outbox;
 use crate::core::replication::replica::Replica;
 use crate::core::replication::sync_sessions::SyncSessions;
-use crate::store::{PutError, Store};
+use crate::state::catalog::TakeoverStep;
+use crate::state::store::{PutError, Store};
 use denied::DeniedRequests;
 use in_flight::{InFlight, Outcome, Purpose};
 

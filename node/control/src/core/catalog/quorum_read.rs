@@ -9,10 +9,10 @@ use shoal_protocol::catalog::HistoryReport;
 use shoal_protocol::message::PeerMessage;
 use shoal_protocol::{NodeId, Time};
 
-use crate::catalog::{Takeover, TakeoverStep};
 use crate::core::outbox::Outbox;
 use crate::core::replication::replica::Replica;
 use crate::core::replication::sync_sessions::SyncSessions;
+use crate::state::catalog::{Takeover, TakeoverStep};
 
 /// Time after which a node that did not report is asked again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);

@@ -19,8 +19,8 @@ use crate::core::membership::nodes::Nodes;
 use crate::core::membership::roles::Roles;
 use crate::core::outbox::Outbox;
 use crate::faults::{Fault, Faults};
-use crate::store::Store;
-use crate::view::Health;
+use crate::membership::view::Health;
+use crate::state::store::Store;
 
 mod forwarding;
 
@@ -418,7 +418,7 @@ mod tests {
     use shoal_protocol::token::{Role, RoleGrant};
 
     use super::*;
-    use crate::view;
+    use crate::membership::view;
 
     const A: (NodeId, u64) = (NodeId(1), 1);
     const B: (NodeId, u64) = (NodeId(2), 2);

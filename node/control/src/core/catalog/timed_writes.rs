@@ -6,11 +6,11 @@ use shoal_protocol::write::Write;
 use shoal_protocol::{Level, NodeId, ServiceId, Time, WallTime};
 
 use super::requests::Requests;
-use crate::rebalance::Rebalancer;
-use crate::schedule;
-use crate::scheduler::Cluster;
-use crate::store::Store;
-use crate::view::Health;
+use crate::membership::view::Health;
+use crate::scheduling::rebalance::Rebalancer;
+use crate::scheduling::schedule;
+use crate::scheduling::scheduler::Cluster;
+use crate::state::store::Store;
 
 /// Shortest time between two passes over the services.
 const PASS_INTERVAL: Duration = Duration::from_millis(250);

@@ -13,10 +13,11 @@ use shoal_protocol::value::{ClusterObject, NodeObject, ServiceObject, Value};
 use shoal_protocol::write::{CredentialsChange, Write, WriteError, Written};
 use shoal_protocol::{Key, NodeId, ServiceId, WallTime};
 
-use crate::drain::{self, DrainRequest};
-use crate::http::conflicts;
-use crate::store::Store;
-use crate::{allocator, lease};
+use crate::lease;
+use crate::membership::drain::{self, DrainRequest};
+use crate::network::allocator;
+use crate::network::http::conflicts;
+use crate::state::store::Store;
 
 mod credentials;
 pub(super) mod level;

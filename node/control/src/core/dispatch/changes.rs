@@ -8,7 +8,7 @@ use shoal_protocol::{Key, Level, Now};
 use crate::core::Control;
 use crate::core::telemetry::Notice;
 use crate::lease;
-use crate::stale_state::disk_rollback::DetectedRollback;
+use crate::state::stale_state::disk_rollback::DetectedRollback;
 
 impl Control {
     /// Marks the parts that depend on changed records as stale. Returns whether any record has changed.

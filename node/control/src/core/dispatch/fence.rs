@@ -1,4 +1,4 @@
-//! Passes volume leases between their holder, their grantors and the watchdog: see [`crate::volumes::fence`].
+//! Passes volume leases between their holder, their grantors and the watchdog: see [`crate::storage::volumes::fence`].
 
 use shoal_protocol::fence::FenceMessage;
 use shoal_protocol::lease::SetVersion;
@@ -8,7 +8,7 @@ use shoal_protocol::{Key, NodeId, Time};
 
 use crate::core::Control;
 use crate::core::event::Action;
-use crate::volumes::fence::{Grant, Grantor, Holder, VolumeLeases};
+use crate::storage::volumes::fence::{Grant, Grantor, Holder, VolumeLeases};
 
 /// This node's two roles for volume leases: holder and grantor.
 #[derive(Debug)]

@@ -13,7 +13,8 @@ use crate::core::catalog::proposer::Response;
 use crate::core::membership::roles::Roles;
 use crate::core::replication::anti_entropy::{self, PeerSummary};
 use crate::core::shard::lease_handover;
-use crate::{lease, view};
+use crate::lease;
+use crate::membership::view;
 
 /// Returns whether a message is accepted only if a manager sends it.
 fn needs_manager(message: &PeerMessage) -> bool {

@@ -7,7 +7,9 @@ use shoal_protocol::{Key, Level, Now, Time};
 
 use crate::core::Control;
 use crate::core::shard::planner;
-use crate::provisional::{Presence, RESTART_AFTER, Situation, Starter, acceptance, withdrawal};
+use crate::scheduling::provisional::{
+    Presence, RESTART_AFTER, Situation, Starter, acceptance, withdrawal,
+};
 
 /// Interval at which a node without a quorum scans all slots.
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);

@@ -17,14 +17,14 @@ use crate::core::recovery::{self, Recovered};
 use crate::core::shard::planner;
 use crate::core::telemetry::TelemetryBatch;
 use crate::core::{Control, diagnostics, keys};
-use crate::drain::DrainStatus;
-use crate::findings::{Findings, Problem};
-use crate::fitness;
-use crate::forecast::Scene;
 use crate::lease::Leases;
-use crate::overlay::Attachment;
-use crate::stale_state::lineage_switch::LostChanges;
-use crate::store::Store;
+use crate::membership::drain::DrainStatus;
+use crate::membership::fitness;
+use crate::network::overlay::Attachment;
+use crate::scheduling::forecast::Scene;
+use crate::state::stale_state::lineage_switch::LostChanges;
+use crate::state::store::Store;
+use crate::status::findings::{Findings, Problem};
 
 impl Control {
     /// Returns the replicated state as this node knows it.

@@ -7,8 +7,10 @@ use shoal_protocol::{Now, ServiceId};
 use crate::core::Control;
 use crate::core::catalog::timed_writes::TimedWrites;
 use crate::core::shard::planner;
-use crate::findings::Findings;
-use crate::{alerts, rebalance, schedule};
+use crate::scheduling::rebalance;
+use crate::scheduling::schedule;
+use crate::status::alerts;
+use crate::status::findings::Findings;
 
 impl Control {
     /// Returns the state of a service's rebalancing or, if none is active, the moves that one would make.

@@ -18,9 +18,9 @@ use crate::core::shard::lease_handover;
 use crate::core::shard::planner::Reconciled;
 use crate::core::telemetry::Notice;
 use crate::lease;
-use crate::stale_state::disk_trust::DiskTrust;
+use crate::membership::view::{self, Health};
+use crate::state::stale_state::disk_trust::DiskTrust;
 use crate::task::AgentAction;
-use crate::view::{self, Health};
 
 /// Upper bound on the rounds for one event. The next event continues the remaining work.
 const ROUNDS_MAX: usize = 8;

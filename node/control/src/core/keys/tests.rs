@@ -8,7 +8,7 @@ use shoal_protocol::{Key, ObjectId, ServiceId, Stamp};
 use super::*;
 use crate::core::testing::{Disk, ME, at, run, run_with_actions, single_manager};
 use crate::core::{Control, Event};
-use crate::store::Store;
+use crate::state::store::Store;
 
 const OTHER: NodeId = NodeId(2);
 const SECRET: ObjectId = ObjectId(5);

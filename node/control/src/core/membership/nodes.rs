@@ -10,10 +10,10 @@ use shoal_protocol::{NodeId, Now, Time};
 
 use crate::core::event::Action;
 use crate::core::outbox::Outbox;
-use crate::store::Store;
-use crate::topology::Topology;
-use crate::view::{self, Health, PROBE_TIMEOUT, ProbeOutcome, View};
-use crate::volumes::fence;
+use crate::membership::topology::Topology;
+use crate::membership::view::{self, Health, PROBE_TIMEOUT, ProbeOutcome, View};
+use crate::state::store::Store;
+use crate::storage::volumes::fence;
 
 /// Upper bound on simultaneous probes for other nodes. Further requests are ignored, which counts as no information.
 const PROBES_MAX: usize = 64;

@@ -20,8 +20,8 @@ use shoal_protocol::write::WriteError;
 
 use super::nodes::Nodes;
 use crate::core::event::Trust;
-use crate::stale_state::stray_lineages::LocalRole;
-use crate::store::Store;
+use crate::state::stale_state::stray_lineages::LocalRole;
+use crate::state::store::Store;
 
 /// The roles of all nodes, as this node sees them. They follow from the replicated state, the certificates that nodes
 /// have presented, and the voters.

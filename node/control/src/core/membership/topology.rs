@@ -11,9 +11,9 @@ use super::nodes::Nodes;
 use super::roles::Roles;
 use crate::core::event::{Action, Trust};
 use crate::core::outbox::Outbox;
-use crate::store::Store;
-use crate::topology::{FALLBACK_MESH_MAX, Topology};
-use crate::view::{self, Health};
+use crate::membership::topology::{FALLBACK_MESH_MAX, Topology};
+use crate::membership::view::{self, Health};
+use crate::state::store::Store;
 
 /// Time without any hub after which a spoke links to all nodes. They need the links before they cover for the hubs.
 const FALLBACK_AFTER: Duration = Duration::from_secs(10);

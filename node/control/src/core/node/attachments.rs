@@ -9,15 +9,15 @@ use shoal_protocol::object::network::{Block, NetworkRequest, NetworkState};
 use shoal_protocol::spec::{NetworkAttachment, NodeNetwork};
 use shoal_protocol::{Key, Kind, Level, NodeId, ObjectId, ServiceId, TaskId, TaskState, Time};
 
-use crate::allocator::shares::{count_free, is_nearly_full};
-use crate::overlay::addresses::AssignedAddresses;
-use crate::overlay::plan::Templates;
-use crate::overlay::quarantine::Quarantine;
-use crate::overlay::standalone::{Standalone, Standalones};
-use crate::overlay::{self, Attachment, MTU_DEFAULT, Plan};
-use crate::store::Store;
+use crate::membership::view::Health;
+use crate::network::allocator::shares::{count_free, is_nearly_full};
+use crate::network::overlay::addresses::AssignedAddresses;
+use crate::network::overlay::plan::Templates;
+use crate::network::overlay::quarantine::Quarantine;
+use crate::network::overlay::standalone::{Standalone, Standalones};
+use crate::network::overlay::{self, Attachment, MTU_DEFAULT, Plan};
+use crate::state::store::Store;
 use crate::task::{Agent, Assignment};
-use crate::view::Health;
 
 /// Timeout for the managers to allocate more addresses. After it, addresses in cooldown are reused.
 const ALLOCATION_TIMEOUT: Duration = Duration::from_secs(2);
@@ -412,9 +412,9 @@ mod tests {
     use super::*;
     use crate::core::testing::{Disk, at, run, run_with_actions, single_manager};
     use crate::core::{Action, Control, Event};
-    use crate::overlay::Lookup;
-    use crate::overlay::quarantine::QUARANTINE_PERIOD;
-    use crate::overlay::standalone::{RESERVED_FOR, StandaloneEndpoint};
+    use crate::network::overlay::Lookup;
+    use crate::network::overlay::quarantine::QUARANTINE_PERIOD;
+    use crate::network::overlay::standalone::{RESERVED_FOR, StandaloneEndpoint};
 
     const NETWORK: ObjectId = ObjectId(5);
     const CLOSED: ObjectId = ObjectId(6);

@@ -4,9 +4,9 @@ use shoal_protocol::TaskState;
 use shoal_protocol::spec::Availability;
 
 use crate::core::membership::nodes::Nodes;
-use crate::drain::{DrainStatus, LABEL};
-use crate::store::Store;
-use crate::view::Health;
+use crate::membership::drain::{DrainStatus, LABEL};
+use crate::membership::view::Health;
+use crate::state::store::Store;
 
 /// Returns the drain status of this node. Tasks and other nodes are only counted if it is `leaving`.
 pub(crate) fn compute(

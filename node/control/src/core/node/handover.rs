@@ -4,9 +4,9 @@ use shoal_protocol::record::SlotName;
 use shoal_protocol::value::SlotTask;
 use shoal_protocol::{NodeId, ServiceId, TaskState};
 
-use crate::data::class;
-use crate::fitness;
-use crate::store::Store;
+use crate::membership::fitness;
+use crate::state::store::Store;
+use crate::storage::data::class;
 
 /// Returns the number of tasks of the node `me` that are about to move.
 pub(crate) fn pending(store: &Store, me: NodeId) -> usize {

@@ -5,8 +5,8 @@ use shoal_protocol::token::RoleGrant;
 use shoal_protocol::value::NodeStatus;
 use shoal_protocol::{Level, Stamp};
 
-use crate::fitness::Fitness;
-use crate::stale_state::stray_lineages::StrayLineages;
+use crate::membership::fitness::Fitness;
+use crate::state::stale_state::stray_lineages::StrayLineages;
 
 /// This node's own status.
 #[derive(Debug)]

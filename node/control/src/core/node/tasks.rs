@@ -11,18 +11,18 @@ use shoal_protocol::{Key, NodeId, Now, ObjectId, ServiceId, TaskId, TaskState, T
 use super::attachments::{Attached, Attachments};
 use crate::core::boot::Boot;
 use crate::faults::{Fault, Faults};
-use crate::http::declared::routes_of;
-use crate::http::table::routed_ports;
-use crate::overlay::standalone::Standalone;
-use crate::overlay::{self, Attachment};
-use crate::store::Store;
-use crate::store::key_kinds::lease_of;
+use crate::membership::view::Health;
+use crate::network::http::declared::routes_of;
+use crate::network::http::table::routed_ports;
+use crate::network::overlay::standalone::Standalone;
+use crate::network::overlay::{self, Attachment};
+use crate::state::store::Store;
+use crate::state::store::key_kinds::lease_of;
 use crate::task::admission::Capacity;
 use crate::task::{
     Agent, AgentAction, Assignment, DriverCall, DriverReport, FoundContainer, FoundState,
     NodeIdentity, PreStop, ServiceAnnotations, plan,
 };
-use crate::view::Health;
 
 /// The tasks of this node, and those of its standalone containers that need addresses.
 #[derive(Debug)]

@@ -11,13 +11,13 @@ use shoal_protocol::{NodeId, Now, TaskState, Time};
 use super::tasks::Tasks;
 use crate::core::event::Action;
 use crate::core::membership::nodes::Nodes;
-use crate::guard;
-use crate::http::isolation::Isolation;
-use crate::http::table::{HttpTable, http_table};
-use crate::overlay;
-use crate::overlay::paths::PathPlan;
-use crate::routes::{self, RouteTable};
-use crate::store::Store;
+use crate::network::http::isolation::Isolation;
+use crate::network::http::table::{HttpTable, http_table};
+use crate::network::overlay;
+use crate::network::overlay::paths::PathPlan;
+use crate::network::routes::{self, RouteTable};
+use crate::scheduling::guard;
+use crate::state::store::Store;
 
 /// Time for which a node that was just started waits for the task reports of other nodes.
 const REPORTS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -235,8 +235,8 @@ mod tests {
     use super::*;
     use crate::core::testing::{Disk, ME, at, run_with_actions, single_manager};
     use crate::core::{Control, Event};
+    use crate::membership::view;
     use crate::task::lifecycle::Lifecycle;
-    use crate::view;
 
     const OTHER: NodeId = NodeId(2);
 

@@ -21,8 +21,8 @@ use crate::core::membership::nodes::Nodes;
 use crate::core::membership::roles::{self, Roles};
 use crate::core::outbox::Outbox;
 use crate::core::shard::writer::ShardWriter;
-use crate::store::Store;
-use crate::store::key_kinds::{is_catalog, lease_of};
+use crate::state::store::Store;
+use crate::state::store::key_kinds::{is_catalog, lease_of};
 
 /// The fields of [`SyncMessage::Summary`].
 pub(crate) struct PeerSummary {

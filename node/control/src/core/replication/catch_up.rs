@@ -10,10 +10,10 @@ use tracing::debug;
 
 use super::replica::Replica;
 use super::sync_sessions::SyncSessions;
-use crate::catalog::TakeoverStep;
 use crate::core::catalog::quorum_read::QuorumRead;
 use crate::core::event::SpaceNeeded;
 use crate::core::outbox::{AfterPersist, Outbox};
+use crate::state::catalog::TakeoverStep;
 
 /// The node's progress in merging the states that it needs.
 #[derive(Debug)]

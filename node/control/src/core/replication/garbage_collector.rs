@@ -13,8 +13,8 @@ use crate::core::leadership::Leadership;
 use crate::core::membership::nodes::Nodes;
 use crate::core::outbox::Outbox;
 use crate::core::shard::writer::ShardWriter;
-use crate::store::Tombstones;
-use crate::store::key_kinds::{is_catalog, lease_of};
+use crate::state::store::Tombstones;
+use crate::state::store::key_kinds::{is_catalog, lease_of};
 
 /// Interval at which records that are no longer needed are removed.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60);

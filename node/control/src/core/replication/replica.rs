@@ -10,18 +10,18 @@ use shoal_protocol::value::Value;
 use shoal_protocol::{Key, NodeId, Now, ServiceId, Stamp};
 use tracing::debug;
 
-use crate::catalog::History;
 use crate::core::boot::Boot;
 use crate::core::catalog::disk_full;
 use crate::core::diagnostics::RefusedValues;
 use crate::core::event::{PersistBatch, SpaceNeeded};
 use crate::core::outbox::{AfterPersist, Outbox};
 use crate::faults::{Fault, Faults};
-use crate::stale_state::collected_records;
-use crate::stale_state::lineage_switch::{self, LineageCheck, LineageSwitch};
-use crate::stale_state::rejected_records::RejectedRecords;
-use crate::store::key_kinds::lease_of;
-use crate::store::{Merged, PutError, StandIns, Store, authorize};
+use crate::state::catalog::History;
+use crate::state::stale_state::collected_records;
+use crate::state::stale_state::lineage_switch::{self, LineageCheck, LineageSwitch};
+use crate::state::stale_state::rejected_records::RejectedRecords;
+use crate::state::store::key_kinds::lease_of;
+use crate::state::store::{Merged, PutError, StandIns, Store, authorize};
 
 /// The replicated state, with this node's position in the history of the catalog.
 #[derive(Debug)]

@@ -17,8 +17,8 @@ use crate::core::membership::nodes::Nodes;
 use crate::core::outbox::Outbox;
 use crate::core::replication::replica::Replica;
 use crate::core::replication::sync_sessions::SyncSessions;
-use crate::store::Store;
-use crate::store::key_kinds::lease_of;
+use crate::state::store::Store;
+use crate::state::store::key_kinds::lease_of;
 
 /// Announces to all nodes that this node holds the lease of a shard from now on.
 pub(crate) fn claim_shard(

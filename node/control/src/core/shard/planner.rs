@@ -13,20 +13,20 @@ use shoal_protocol::write::{CredentialsChange, Write};
 use shoal_protocol::{Key, NodeId, Now, ServiceId, TaskId, Time};
 
 use super::writer::ShardWriter;
-use crate::clock_skew::ClockSkew;
 use crate::core::leadership::Leadership;
 use crate::core::membership::nodes::Nodes;
 use crate::core::outbox::Outbox;
 use crate::core::replication::replica::Replica;
 use crate::core::telemetry::Notice;
 use crate::core::throttle::Throttle;
-use crate::fitness;
-use crate::orchestrator::{self, Plan, Stopped, Stored};
-use crate::provisional::adoption;
-use crate::scheduler::{Cluster, Node};
-use crate::store::Store;
-use crate::updater;
-use crate::view::Health;
+use crate::membership::clock_skew::ClockSkew;
+use crate::membership::fitness;
+use crate::membership::view::Health;
+use crate::scheduling::orchestrator::{self, Plan, Stopped, Stored};
+use crate::scheduling::provisional::adoption;
+use crate::scheduling::scheduler::{Cluster, Node};
+use crate::scheduling::updater;
+use crate::state::store::Store;
 
 /// Interval at which a rollback is requested until it takes effect.
 const ROLLBACK_RETRY_INTERVAL: Duration = Duration::from_secs(1);

@@ -12,7 +12,7 @@ use shoal_protocol::spec::{SPEC_BYTES_MAX, ServiceSpec};
 use shoal_protocol::value::{Slot, TemplateRef};
 use shoal_protocol::{Key, Level, ServiceId, Stamp};
 
-use crate::store::Store;
+use crate::state::store::Store;
 
 /// Replaces the templates in a slot with references. Also returns the JSON of the templates that have to be written
 /// before the slot.

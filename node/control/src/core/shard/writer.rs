@@ -9,8 +9,8 @@ use super::shared_templates;
 use crate::core::leadership::Leadership;
 use crate::core::outbox::Outbox;
 use crate::core::replication::replica::Replica;
-use crate::orchestrator::Plan;
-use crate::store::Store;
+use crate::scheduling::orchestrator::Plan;
+use crate::state::store::Store;
 
 /// Write access to one shard in one term of its lease.
 pub(crate) struct ShardWriter<'a> {

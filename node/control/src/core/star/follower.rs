@@ -16,7 +16,7 @@ use tracing::debug;
 use crate::core::membership::nodes::Nodes;
 use crate::core::outbox::Outbox;
 use crate::core::replication::sync_sessions::SyncSessions;
-use crate::view::{self, Health};
+use crate::membership::view::{self, Health};
 
 /// Interval at which a spoke renews its subscription.
 pub(crate) const FOLLOW_INTERVAL: Duration = Duration::from_secs(3);

@@ -11,7 +11,7 @@ use shoal_protocol::{Key, NodeId, Time};
 use super::follower::FOLLOW_INTERVAL;
 use crate::core::membership::nodes::Nodes;
 use crate::core::outbox::{Outbox, STATUS_BATCH_INTERVAL};
-use crate::store::Store;
+use crate::state::store::Store;
 
 /// Time after which a subscription expires unless it is renewed.
 const FOLLOWER_TIMEOUT: Duration = FOLLOW_INTERVAL.saturating_mul(3);

@@ -8,9 +8,9 @@ use shoal_protocol::{Key, NodeId, Stamp};
 
 use crate::core::testing::{Disk, ME, at, boot, run};
 use crate::core::{Control, Event};
-use crate::stale_state::disk_rollback::INCARNATION_INTERVAL;
-use crate::stale_state::disk_trust::DiskTrust;
-use crate::store::Store;
+use crate::state::stale_state::disk_rollback::INCARNATION_INTERVAL;
+use crate::state::stale_state::disk_trust::DiskTrust;
+use crate::state::store::Store;
 
 const OTHER: NodeId = NodeId(2);
 

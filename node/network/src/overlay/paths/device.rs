@@ -8,8 +8,8 @@ use std::os::fd::AsRawFd;
 
 use async_trait::async_trait;
 use rtnetlink::packet_route::link::{LinkAttribute, LinkMessage};
-use shoal_control::overlay::Plan;
-use shoal_control::overlay::paths::PathConfig;
+use shoal_control::network::overlay::Plan;
+use shoal_control::network::overlay::paths::PathConfig;
 use shoal_protocol::NodeId;
 use shoal_protocol::overlay_path::{PathKey, PathKind};
 

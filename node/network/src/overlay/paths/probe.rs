@@ -7,7 +7,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use rustix::net::{
     AddressFamily, SendFlags, SocketFlags, SocketType, ipproto, sendto, socket_with, sockopt,
 };
-use shoal_control::overlay::paths::Event;
+use shoal_control::network::overlay::paths::Event;
 use tokio::net::UdpSocket;
 
 const ECHO_REQUEST: u8 = 8;

@@ -294,7 +294,7 @@ mod tests {
     use std::time::Duration;
 
     use rustix::thread::{UnshareFlags, gettid, unshare_unsafe};
-    use shoal_control::overlay::paths::PathConfig;
+    use shoal_control::network::overlay::paths::PathConfig;
     use shoal_protocol::NodeId;
 
     use super::*;

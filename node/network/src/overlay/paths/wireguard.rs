@@ -163,7 +163,7 @@ fn allow(key: PathKey, blocks: &[Block]) -> impl Iterator<Item = Change> {
 mod tests {
     use std::net::SocketAddr;
 
-    use shoal_control::overlay::paths::PathConfig;
+    use shoal_control::network::overlay::paths::PathConfig;
     use shoal_protocol::NodeId;
 
     use super::*;

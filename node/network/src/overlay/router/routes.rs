@@ -10,7 +10,7 @@ use rtnetlink::packet_route::route::{
     RouteAddress, RouteAttribute, RouteFlags, RouteMessage, RouteMetric, RouteProtocol, RouteScope,
     RouteType,
 };
-use shoal_control::overlay::Plan;
+use shoal_control::network::overlay::Plan;
 
 use super::{Block, Router, blocks};
 use crate::kernel::{ESRCH, ignore_errno};

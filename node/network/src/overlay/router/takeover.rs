@@ -5,7 +5,7 @@ use std::io;
 
 use rustix::net::netdevice::index_to_name;
 use rustix::net::{AddressFamily, SocketType};
-use shoal_control::overlay::{Attachment, Plan};
+use shoal_control::network::overlay::{Attachment, Plan};
 use shoal_protocol::TaskId;
 
 use super::veths::link_name;

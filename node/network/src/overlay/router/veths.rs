@@ -5,7 +5,7 @@ use std::os::fd::AsRawFd;
 
 use rtnetlink::packet_route::link::{InfoData, InfoVeth};
 use rtnetlink::{LinkUnspec, LinkVeth};
-use shoal_control::overlay::{Attachment, Plan};
+use shoal_control::network::overlay::{Attachment, Plan};
 use shoal_protocol::TaskId;
 use shoal_protocol::subnet::Subnet;
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use shoal_control::http::acme::{Call, Failure, Operation, Reply, Unreachable};
+use shoal_control::network::http::acme::{Call, Failure, Operation, Reply, Unreachable};
 use shoal_protocol::WallTime;
 use shoal_protocol::object::Sealed;
 use shoal_protocol::tls::{Certificate, Order, Registration, digest};

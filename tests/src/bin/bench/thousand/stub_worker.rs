@@ -6,10 +6,10 @@ use std::net::Ipv4Addr;
 
 use anyhow::Result;
 use shoal_control::core::{Action, Event};
-use shoal_control::store::Store;
+use shoal_control::membership::topology::Topology;
+use shoal_control::membership::view::{self, Health, View};
+use shoal_control::state::store::Store;
 use shoal_control::task::lifecycle::Lifecycle;
-use shoal_control::topology::Topology;
-use shoal_control::view::{self, Health, View};
 use shoal_protocol::message::PeerMessage;
 use shoal_protocol::record::SlotName;
 use shoal_protocol::value::{NodeStatus, SlotTask, TaskReport, Value};

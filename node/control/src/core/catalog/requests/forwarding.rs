@@ -19,7 +19,7 @@ use crate::core::membership::roles::Roles;
 use crate::core::outbox::Outbox;
 use crate::core::replication::sync_sessions::SyncSessions;
 use crate::lease::Leases;
-use crate::store::Store;
+use crate::state::store::Store;
 
 impl Requests {
     /// Validates and queues a write of a local user.

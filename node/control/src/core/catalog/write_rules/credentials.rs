@@ -7,7 +7,7 @@ use shoal_protocol::write::{CredentialsChange, WriteError};
 use shoal_protocol::{Key, ServiceId};
 
 use super::{PlannedWrite, not_found};
-use crate::store::Store;
+use crate::state::store::Store;
 
 /// Checks the size of encrypted credentials.
 pub(super) fn check(credentials: Option<&Sealed>) -> Result<(), WriteError> {

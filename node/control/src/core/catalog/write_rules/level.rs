@@ -5,7 +5,7 @@ use shoal_protocol::write::WriteError;
 use shoal_protocol::{Key, Level};
 
 use super::{PlannedWrite, WriteVersion};
-use crate::store::Store;
+use crate::state::store::Store;
 
 pub(super) fn raise(
     to: Level,

@@ -19,9 +19,9 @@ use shoal_protocol::write::WriteError;
 use shoal_protocol::{Key, ObjectId};
 
 use super::{PlannedWrite, WriteVersion, missing_object, not_found};
-use crate::allocator;
-use crate::overlay::standalone;
-use crate::store::Store;
+use crate::network::allocator;
+use crate::network::overlay::standalone;
+use crate::state::store::Store;
 
 /// Upper bound on the objects of one kind. Further ones are refused.
 pub const OBJECTS_MAX: usize = 10_000;

@@ -5,7 +5,7 @@ use shoal_protocol::write::WriteError;
 use shoal_protocol::{Key, ServiceId};
 
 use super::{PlannedWrite, missing_object};
-use crate::store::Store;
+use crate::state::store::Store;
 
 /// Stores a step, provided that neither the service nor its last step has changed since the step was decided.
 pub(super) fn compare_and_set(

@@ -11,8 +11,8 @@ use shoal_protocol::write::WriteError;
 use shoal_protocol::{Key, Level, NodeId, ServiceId, WallTime};
 
 use super::{PlannedWrite, WriteVersion, missing_object};
-use crate::schedule::is_suspended;
-use crate::store::Store;
+use crate::scheduling::schedule::is_suspended;
+use crate::state::store::Store;
 
 /// Number of upcoming run times that the response to a write lists.
 const TIMES_SHOWN: usize = 3;
@@ -123,7 +123,7 @@ pub(super) fn advance(
     is_down: impl Fn(NodeId) -> bool,
     at: WriteVersion,
 ) -> PlannedWrite {
-    let runs = crate::schedule::advance(id, store, is_down, now, at.index);
+    let runs = crate::scheduling::schedule::advance(id, store, is_down, now, at.index);
     let (Some(service), Some(runs)) = (store.service(id), runs) else {
         return PlannedWrite::unchanged(0);
     };

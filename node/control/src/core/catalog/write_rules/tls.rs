@@ -6,7 +6,7 @@ use shoal_protocol::value::Value;
 use shoal_protocol::write::WriteError;
 
 use super::{PlannedWrite, WriteVersion};
-use crate::store::Store;
+use crate::state::store::Store;
 
 pub(super) fn update(
     changes: &[TlsChange],

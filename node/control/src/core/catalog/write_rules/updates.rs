@@ -9,7 +9,7 @@ use shoal_protocol::object::Sealed;
 use shoal_protocol::spec::ServiceSpec;
 use shoal_protocol::value::{ServiceObject, UpdateState};
 
-use crate::store::Store;
+use crate::state::store::Store;
 
 /// The fields of a service's record that describe its last update and its rollback target.
 pub(super) struct History {

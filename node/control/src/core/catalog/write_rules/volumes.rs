@@ -10,8 +10,8 @@ use shoal_protocol::write::WriteError;
 use shoal_protocol::{Key, Level, ServiceId};
 
 use super::{PlannedWrite, WriteVersion};
-use crate::scheduler::{Node, Request};
-use crate::store::Store;
+use crate::scheduling::scheduler::{Node, Request};
+use crate::state::store::Store;
 
 /// Changes all records or none.
 pub(super) fn update(

@@ -6,11 +6,11 @@ use shoal_protocol::{Key, Level, NodeId, ServiceId, Stamp, Time, WallTime};
 
 use super::*;
 use crate::core::catalog::write_rules::tests::{apply_write, cluster};
-use crate::findings::Findings;
-use crate::http::acme::{Acme, Step};
-use crate::http::table::{HttpTable, authorize_key, http_table};
-use crate::http::{maintenance, status};
-use crate::view::Health;
+use crate::membership::view::Health;
+use crate::network::http::acme::{Acme, Step};
+use crate::network::http::table::{HttpTable, authorize_key, http_table};
+use crate::network::http::{maintenance, status};
+use crate::status::findings::Findings;
 
 fn upgraded(mut store: Store) -> Store {
     store

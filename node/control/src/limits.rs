@@ -1,0 +1,5 @@
+//! Limits on retries, rates and shared resources.
+
+pub mod backoff;
+pub mod quota;
+pub mod token_bucket;

@@ -1,0 +1,15 @@
+//! Membership: who belongs to the cluster, how nodes find and reach each other, and which of them have failed.
+//!
+//! Start at [`view`], the failure detector.
+
+pub mod certificates;
+pub(crate) mod clock_skew;
+pub mod dialer;
+pub mod discovery;
+pub mod drain;
+pub mod fitness;
+pub mod founding;
+pub mod links;
+pub mod renewal;
+pub mod topology;
+pub mod view;

@@ -1,0 +1,13 @@
+//! The traffic of services: HTTP routes, published ports and overlay networks.
+//!
+//! Start at `endpoints`, from which all three take their tasks.
+
+pub mod allocator;
+pub mod connections;
+pub(crate) mod endpoints;
+pub mod flows;
+pub mod http;
+pub mod load_balancer;
+pub mod overlay;
+pub mod proxy_protocol;
+pub mod routes;

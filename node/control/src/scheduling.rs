@@ -1,0 +1,13 @@
+//! Scheduling: which tasks run, where and when.
+//!
+//! Start at [`orchestrator`], which decides the fate of each task. [`provisional`] acts while no lease can be held.
+
+pub mod forecast;
+pub(crate) mod guard;
+pub mod orchestrator;
+pub mod preview;
+pub mod provisional;
+pub(crate) mod rebalance;
+pub mod schedule;
+pub mod scheduler;
+pub mod updater;

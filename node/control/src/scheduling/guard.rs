@@ -1,0 +1,59 @@
+//! The state of a guarded update that both the orchestrator and the endpoints need: whether one is in progress,
+//! and the verdicts of the ingress nodes on its tasks.
+
+use std::collections::BTreeMap;
+
+use shoal_protocol::value::{UpdateState, Verdict};
+use shoal_protocol::{Level, ServiceId, TaskId};
+
+use crate::network::http::declared::{front_doors, routes_of};
+use crate::state::store::Store;
+
+/// The verdict on each task that has one.
+pub type Verdicts = BTreeMap<TaskId, Verdict>;
+
+/// Returns the verdicts on the new tasks of a service, or `None` unless they are being judged by their responses.
+pub fn verdicts(service: ServiceId, store: &Store) -> Option<Verdicts> {
+    if !is_judging(service, store) {
+        return None;
+    }
+
+    let ingress_nodes = front_doors(store);
+    if ingress_nodes.is_empty() {
+        return None;
+    }
+
+    let mut verdicts = Verdicts::new();
+    let statuses = ingress_nodes
+        .into_iter()
+        .filter_map(|node| store.node_status(node));
+    for (task, verdict) in statuses.flat_map(|status| &status.verdicts) {
+        // Verdicts are ordered `Waiting`, `Passed`, `Failed`, so a failure that any ingress node reports wins.
+        if verdicts.get(task).is_none_or(|known| known < verdict) {
+            verdicts.insert(*task, verdict.clone());
+        }
+    }
+    Some(verdicts)
+}
+
+/// Returns whether a service has an update in progress that is judged by its responses.
+pub(crate) fn is_judging(service: ServiceId, store: &Store) -> bool {
+    let (Some(object), Some(spec)) = (store.service(service), store.service_spec(service)) else {
+        return false;
+    };
+    let is_undecided = object
+        .progress_of_update(store.progress(service))
+        .is_some_and(|progress| {
+            matches!(
+                progress.state,
+                UpdateState::Updating | UpdateState::RollbackStarted
+            )
+        });
+
+    // A rollback is not guarded, as there is nothing further to go back to.
+    is_undecided
+        && !object.rolled_back
+        && store.level() >= Level::GUARDED_UPDATES
+        && spec.guard().is_some()
+        && !routes_of(spec, store).is_empty()
+}

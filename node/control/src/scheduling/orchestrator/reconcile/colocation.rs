@@ -1,0 +1,77 @@
+//! Colocates tasks that share a volume, as long as no live node has the volume yet.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use shoal_protocol::NodeId;
+use shoal_protocol::record::SlotName;
+
+use super::Reconciler;
+use crate::scheduling::orchestrator::slot;
+
+/// Time between plans for a service that waits for another one. Changes of the other service do not trigger a plan.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+impl Reconciler<'_, '_> {
+    /// Returns the node on which other tasks use the volumes of a slot's next task; `None` if there is no such node.
+    /// Returns an error with the reason if the task has to wait.
+    pub(super) fn colocated_node(&self, name: SlotName) -> Result<Option<NodeId>, String> {
+        let nodes = self.nodes_sharing_volumes(name);
+        if let Some(node) = nodes.keys().find(|id| self.accepts_task(**id)) {
+            return Ok(Some(*node));
+        }
+
+        match (nodes.first_key_value(), &self.input.sharers.unplanned) {
+            (Some((id, service)), _) => {
+                let hostname = &self.cluster.nodes[id].hostname;
+                Err(format!(
+                    "waiting for capacity on node {hostname}, where it shares a volume with {service}"
+                ))
+            }
+            (None, Some(service)) => Err(format!(
+                "waiting for {service}, with which it shares a volume, to get a node"
+            )),
+            (None, None) => Ok(None),
+        }
+    }
+
+    /// Returns the nodes of the other tasks that share a slot's volumes, each with the name of a service. Nodes that
+    /// the constraints exclude are ignored: a volume of the same name there is a different volume.
+    pub(super) fn nodes_sharing_volumes(&self, name: SlotName) -> BTreeMap<NodeId, &str> {
+        let spec = &self.desired.spec;
+        if !spec.shares_volumes() || spec.common_mounts().next().is_none() {
+            return BTreeMap::new();
+        }
+
+        let replicas = self
+            .slots
+            .iter()
+            .filter(|(other, _)| **other != name)
+            .flat_map(|(_, slot)| slot.current())
+            .filter_map(|task| Some((task.node?, spec.name.as_str())));
+        let others = self
+            .input
+            .sharers
+            .nodes
+            .iter()
+            .map(|(id, service)| (*id, service.as_str()));
+
+        replicas
+            .chain(others)
+            .filter(|(id, _)| self.is_eligible_node(*id))
+            .collect()
+    }
+
+    /// Returns whether a node has not failed and satisfies the service's constraints.
+    fn is_eligible_node(&self, id: NodeId) -> bool {
+        let node = self.cluster.nodes.get(&id);
+        node.is_some_and(|node| !node.failed && self.request.matches_node(id, node))
+    }
+
+    /// Schedules another plan while a task may wait for another service.
+    pub(super) fn schedule_colocation_retry(&self) {
+        if self.input.sharers.unplanned.is_some() && self.slots.values().any(slot::is_pending) {
+            self.wake_at(self.input.now.time + POLL_INTERVAL);
+        }
+    }
+}

@@ -1,0 +1,284 @@
+//! Remembers the node on which a slot keeps data, and makes the slot's next task wait if it would start without it.
+//!
+//! This applies the rule of [`crate::storage::volumes`] to data that has no record: host directories, volumes that are named
+//! after their slot, and the volumes of an image.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use shoal_protocol::record::SlotName;
+use shoal_protocol::spec::data::Storage;
+use shoal_protocol::spec::data_class::{DataClass, Event, Observed};
+use shoal_protocol::spec::image_volumes::Owner;
+use shoal_protocol::spec::templates::volume_names;
+use shoal_protocol::spec::{ModeKind, Mount, OnNodeLoss};
+use shoal_protocol::value::{Slot, SlotTask};
+use shoal_protocol::{NodeId, TaskState};
+
+use super::Reconciler;
+use crate::scheduling::orchestrator::{Desired, Input, template_of};
+use crate::scheduling::scheduler::{Cluster, Node};
+use crate::storage::data::{FIRST_SLOT, class, writers};
+
+/// Returns true if the data of a service allows only one task of each slot at a time.
+pub(super) fn needs_stop_first(input: &Input<'_>, desired: &Desired, cluster: &Cluster) -> bool {
+    let spec = &desired.spec;
+    let tasks = input.slots.values().flat_map(|slot| &slot.tasks);
+    let mut reports = tasks.filter_map(|task| (input.report)(task.node?, task.id));
+    let mut volumes = cluster.nodes.values().flat_map(|node| node.volumes.keys());
+    let owner = Owner::of_slot(input.service, &spec.name, &spec.labels, FIRST_SLOT);
+
+    let observed = Observed {
+        keeps_data: reports.any(|report| report.keeps_data),
+        has_image_volumes: owner.is_some_and(|owner| volumes.any(|volume| owner.has(volume))),
+        ..Observed::default()
+    };
+    writers::needs_stop_first(spec, observed)
+}
+
+impl Reconciler<'_, '_> {
+    /// Returns where a task keeps its data.
+    pub(super) fn data_class(&self, task: &SlotTask) -> DataClass {
+        let first = self.input.slots.get(&FIRST_SLOT);
+        let is_first = first.is_some_and(|slot| slot.tasks.iter().any(|other| other.id == task.id));
+        let owner = if is_first {
+            self.image_owner(FIRST_SLOT)
+        } else {
+            None
+        };
+        let observed = match task.node.and_then(|id| self.cluster.nodes.get(&id)) {
+            Some(node) => class::observe(
+                self.report(task),
+                owner.as_ref(),
+                &node.volumes,
+                &node.nonempty_image_volumes,
+            ),
+            None => class::observe(self.report(task), None, &BTreeMap::new(), &BTreeSet::new()),
+        };
+
+        // Most tasks have the desired template, which is already parsed.
+        if task.template.matches(&self.desired.template) {
+            return DataClass::of(&self.desired.spec.task_template.container_spec, observed);
+        }
+        DataClass::of(
+            &template_of(task).unwrap_or_default().container_spec,
+            observed,
+        )
+    }
+
+    /// Returns whether the successors of a task have to start on its node, even if that is drained.
+    pub(super) fn is_bound_to_node(&self, task: &SlotTask) -> bool {
+        !self.data_class(task).moves_on(Event::Drain)
+    }
+
+    /// Updates the home of a slot from the report of its newest task that has started.
+    pub(super) fn remember_home(&self, slot: &mut Slot) {
+        if !self.input.remembers_homes || !matches!(self.mode, ModeKind::Replicated { .. }) {
+            return;
+        }
+
+        let started = slot.current().find(|task| {
+            self.is_bound_to_node(task) || self.state(task) == Some(TaskState::Running)
+        });
+        if let Some(task) = started {
+            slot.home = if self.is_bound_to_node(task) {
+                task.node
+            } else {
+                None
+            };
+        }
+    }
+
+    /// Fails with the reason if the next task of a slot has to wait, because its home cannot accept it and no other
+    /// node has its data. `holders` are the nodes with its named volumes.
+    pub(super) fn check_home(
+        &self,
+        name: SlotName,
+        slot: &Slot,
+        holders: &BTreeSet<NodeId>,
+    ) -> Result<(), String> {
+        let Some(home) = slot.home else {
+            return Ok(());
+        };
+        // A service that waits for a lost node only for a limited time accepts to continue without its data.
+        if self.on_node_loss.timeout(DataClass::Local).is_some() {
+            return Ok(());
+        }
+
+        let node = self.cluster.nodes.get(&home);
+        // A failed node without `failed_since` has left gracefully.
+        let has_left = node.is_none_or(|node| node.failed && node.failed_since.is_none());
+        let hostname = match node {
+            Some(node) => node.hostname.clone(),
+            None => home.to_string(),
+        };
+
+        let volumes = self.own_volumes(name);
+        if has_left && !volumes.is_empty() && holders.iter().all(|holder| *holder == home) {
+            return Err(format!(
+                "node {hostname} has left the cluster with its volume {}; join that machine again, run 'shoal volume \
+                 restore', or run 'shoal volume create' to start with an empty volume",
+                Vec::from_iter(volumes).join(", ")
+            ));
+        }
+
+        let directories = self.own_directories();
+        if directories.is_empty() || !holders.is_empty() || self.is_sent_away(slot, home) {
+            return Ok(());
+        }
+
+        let state = match node {
+            _ if has_left => "has left the cluster",
+            Some(node) if node.ready && !self.accepts_task(home) => "cannot run it now",
+            // The home accepts the task, or is down. If it is down, `wait_for` makes the task wait for it.
+            Some(_) | None => return Ok(()),
+        };
+        Err(format!(
+            "its data is in {} on node {hostname}, which {state}; copy the data to another node and run \
+             'shoal service move' to continue there",
+            directories.join(", ")
+        ))
+    }
+
+    /// Returns the node that has the volumes which a slot keeps for its image, if that node accepts the next task.
+    /// Returns an error with the reason if the task has to wait for that node.
+    pub(super) fn node_with_image_volumes(
+        &self,
+        name: SlotName,
+        slot: &Slot,
+    ) -> Result<Option<NodeId>, String> {
+        let Some(owner) = self.image_owner(name) else {
+            return Ok(None);
+        };
+
+        // If the last node is up and lacks them, they were moved. If it is lost, older ones elsewhere do not count.
+        let last = slot.tasks.iter().find_map(|task| task.node);
+        let is_bound_to_last = last.is_some_and(|last| {
+            let node = self.cluster.nodes.get(&last);
+            node.is_none_or(|node| !node.ready || has_volumes_of(node, &owner))
+        });
+        let holder = self.cluster.nodes.iter().find(|(id, node)| {
+            has_volumes_of(node, &owner) && (!is_bound_to_last || last == Some(**id))
+        });
+        let Some((&id, node)) = holder else {
+            return Ok(None);
+        };
+
+        if !node.ready && !node.failed {
+            return Err(format!(
+                "waiting for node {}, which has the volumes of its image and is restarting",
+                node.hostname
+            ));
+        }
+
+        // The same rules apply whether the last task still runs or, as during a reboot, has ended.
+        let observed = class::observe(
+            None,
+            Some(&owner),
+            &node.volumes,
+            &node.nonempty_image_volumes,
+        );
+        let class = DataClass::of(&self.desired.spec.task_template.container_spec, observed);
+        let target = self.image_volumes_target(name, id).unwrap_or(id);
+        if target == id
+            && !node.is_drained()
+            && self.on_node_loss.timeout(class) != Some(Duration::ZERO)
+        {
+            self.wait_for(id, class)?;
+            if node.ready && node.unfit.is_some() && !class.moves_on(Event::Unfit) {
+                return Err(format!(
+                    "waiting for node {}, which has the volumes of its image and is unfit or shutting down; drain it \
+                     to continue without them",
+                    node.hostname
+                ));
+            }
+        }
+
+        Ok(self.accepts_task(target).then_some(target))
+    }
+
+    fn image_owner(&self, slot: SlotName) -> Option<Owner> {
+        let spec = &self.desired.spec;
+        Owner::of_slot(self.input.service, &spec.name, &spec.labels, slot)
+    }
+
+    /// Returns the destination of a copy of the volumes that a slot keeps for its image on a live node.
+    pub(super) fn image_volumes_target(&self, slot: SlotName, id: NodeId) -> Option<NodeId> {
+        let node = self.cluster.nodes.get(&id).filter(|node| node.ready)?;
+        let owner = self.image_owner(slot)?;
+        node.volumes
+            .iter()
+            .filter(|(name, _)| owner.has(name))
+            .find_map(|(_, target)| *target)
+    }
+
+    /// Returns the volumes whose data no other replica has. A name that depends on the node denotes one volume for each
+    /// node, and is left out.
+    fn own_volumes(&self, name: SlotName) -> BTreeSet<String> {
+        let spec = &self.desired.spec;
+        let mut mounts = spec.task_template.container_spec.mounts.clone();
+        mounts.retain(|mount| mount.data().is_some());
+
+        // A name that is the same on two made-up nodes does not depend on the node.
+        let on_one_node = self.sample_volume_names(&mounts, name, NodeId(1));
+        let on_another_node = self.sample_volume_names(&mounts, name, NodeId(2));
+        let on_any_node = &on_one_node & &on_another_node;
+        if spec.shares_volumes() {
+            return on_any_node;
+        }
+
+        // Likewise, a name that another slot would have too does not belong to this replica alone.
+        let of_another_slot = self.sample_volume_names(&mounts, SlotName::Replica(0), NodeId(1));
+        &on_any_node - &of_another_slot
+    }
+
+    /// Returns the names that the volumes of a slot would have on a made-up node.
+    fn sample_volume_names(
+        &self,
+        mounts: &[Mount],
+        slot: SlotName,
+        id: NodeId,
+    ) -> BTreeSet<String> {
+        let node = Node {
+            hostname: id.to_string(),
+            ..Node::default()
+        };
+        volume_names(mounts, &self.context(slot, id, &node))
+    }
+
+    /// Returns the directories that the only replica of a service writes to. An explicit policy of the service
+    /// overrides this: `wait` is for storage that several nodes share.
+    fn own_directories(&self) -> Vec<String> {
+        let is_single = self.desired.spec.tasks_at_once() == Some(1);
+        if !is_single || self.on_node_loss != OnNodeLoss::WaitForData {
+            return Vec::new();
+        }
+
+        self.desired
+            .spec
+            .data_mounts()
+            .filter_map(|mount| match mount.storage {
+                Storage::HostPath(path) => Some(path),
+                Storage::Volume(_) => None,
+            })
+            .collect()
+    }
+
+    /// Returns true if a user has changed the constraints of the service, so that they rule out its home.
+    fn is_sent_away(&self, slot: &Slot, home: NodeId) -> bool {
+        if let Some(node) = self.cluster.nodes.get(&home) {
+            return !self.request.matches_node(home, node);
+        }
+
+        // The node is no longer known, so it cannot be checked. Any new constraints count as ruling it out.
+        let constraints = &self.desired.spec.task_template.placement.constraints;
+        let last = slot.tasks.iter().find(|task| task.node == Some(home));
+        let before = last.and_then(template_of);
+        !constraints.is_empty()
+            && before.is_none_or(|before| before.placement.constraints != *constraints)
+    }
+}
+
+fn has_volumes_of(node: &Node, owner: &Owner) -> bool {
+    node.volumes.keys().any(|volume| owner.has(volume))
+}

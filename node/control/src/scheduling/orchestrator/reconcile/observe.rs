@@ -1,0 +1,142 @@
+//! Turns the reports of tasks into the times and counts that deadlines and updates depend on.
+
+use std::time::Duration;
+
+use shoal_protocol::TaskState;
+use shoal_protocol::record::SlotName;
+use shoal_protocol::spec::RestartCondition;
+use shoal_protocol::value::{Slot, SlotTask, UpdateState};
+
+use super::Reconciler;
+use crate::scheduling::orchestrator::{is_lost, slot};
+
+impl Reconciler<'_, '_> {
+    /// Records when tasks were first seen running or ended, and counts failures.
+    pub(super) fn observe(&mut self) {
+        if !self.observations.is_recovered && self.input.records_decisions {
+            for slot in self.input.slots.values() {
+                self.recover_times(slot);
+            }
+        }
+        self.observations.is_recovered = true;
+
+        self.schedule_wait_deadline();
+        for (&name, slot) in self.input.slots {
+            for position in slot::current_positions(slot, 0) {
+                self.observe_task(name, slot, position);
+            }
+        }
+    }
+
+    /// Dates the states of a slot's tasks from their reports, so that deadlines continue under a new holder. Only
+    /// differences on one node's clock are used.
+    fn recover_times(&mut self, slot: &Slot) {
+        let now = self.input.now.time;
+        for task in slot.current() {
+            let clock = self.node_of(task).and_then(|node| node.clock);
+            let (Some(clock), Some(report)) = (clock, self.report(task)) else {
+                continue;
+            };
+            if !self.is_report_current(task) {
+                continue;
+            }
+
+            let since = now - clock.since(report.since);
+            if report.state == TaskState::Starting {
+                self.observations.starting.insert(task.id, since);
+            }
+            if report.state != TaskState::Running {
+                continue;
+            }
+
+            self.observations.running.insert(task.id, since);
+            if let Some((id, passed)) = slot.passed
+                && id == task.id
+            {
+                let passed = now - clock.since(passed);
+                self.observations.passed.insert(id, passed.max(since));
+            }
+        }
+    }
+
+    /// Stores when the newest task of a slot has passed its guard, which no report shows.
+    pub(super) fn remember_pass(&self, slot: &mut Slot) {
+        let Some(task) = slot.current().next() else {
+            return;
+        };
+        let is_known = slot.passed.is_some_and(|(id, _)| id == task.id);
+        if !is_known
+            && self.input.records_decisions
+            && self.observations.passed.contains_key(&task.id)
+            && let Some(clock) = self.node_of(task).and_then(|node| node.clock)
+        {
+            slot.passed = Some((task.id, clock));
+        }
+    }
+
+    fn observe_task(&mut self, name: SlotName, slot: &Slot, position: usize) {
+        let now = self.input.now.time;
+        let task = &slot.tasks[position];
+        let (Some(node), Some(state)) = (task.node, self.state(task)) else {
+            return;
+        };
+
+        // The last report of a lost node does not show that the task keeps running, so its monitor period starts again.
+        if is_lost(task, self.cluster) && !state.is_terminal() {
+            self.observations.running.remove(&task.id);
+            return;
+        }
+
+        if state == TaskState::Running {
+            self.observations.running.entry(task.id).or_insert(now);
+        }
+        self.observe_canary(task, state);
+        // Later plans see the same report again, but each end must be counted only once.
+        if !state.is_terminal() || self.observations.ended.contains_key(&task.id) {
+            return;
+        }
+
+        self.observations.ended.insert(task.id, now);
+        match state {
+            TaskState::Rejected => self.observations.note_rejection(node, now),
+            TaskState::Failed => self.observations.note_failure(node, now),
+            _ => {}
+        }
+
+        if self.fails_the_update(task, state)
+            && !self.has_attempts_left(name, slot, position, state)
+        {
+            self.observations
+                .note_update_failure(self.desired.update, task.id);
+        }
+    }
+
+    /// Returns whether the end of a task counts as a failure of the update in progress.
+    fn fails_the_update(&self, task: &SlotTask, state: TaskState) -> bool {
+        let is_updating = self.input.progress.is_some_and(|progress| {
+            progress.index == self.desired.update
+                && matches!(
+                    progress.state,
+                    UpdateState::Updating | UpdateState::RollbackStarted
+                )
+        });
+        // A one-off task that completed is not a failure: a rollback would make the old version do its work again.
+        let is_done = state == TaskState::Complete
+            && self.restart_policy().condition != RestartCondition::Any;
+        if !is_updating || !self.desired.is_updated(task) || is_done {
+            return false;
+        }
+
+        // A crash counts until the update ends, unless the user has limited that to a monitor period.
+        let counts_late = self.guard.is_some()
+            || (state == TaskState::Failed && self.desired.spec.chosen_monitor().is_none());
+        if counts_late && !self.desired.rolled_back {
+            return true;
+        }
+
+        let monitor = Duration::from_nanos(self.policy.monitor);
+        let since = self.observations.running.get(&task.id);
+        // A task that was never seen running counts as having ended within the monitor period.
+        since.is_none_or(|since| self.input.now.time.since(*since) < monitor)
+    }
+}

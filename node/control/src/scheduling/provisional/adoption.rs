@@ -1,0 +1,81 @@
+//! Writes provisional tasks into their slots once there is a quorum again, so that they keep running. From then on they
+//! are updated, moved and restarted like any other task.
+
+use shoal_protocol::record::SlotName;
+use shoal_protocol::value::{SLOT_TASKS_MAX, Slot, SlotTask};
+use shoal_protocol::{ServiceId, TaskState};
+
+use crate::scheduling::scheduler::Cluster;
+use crate::state::store::{StandIn, Store};
+
+/// Returns the new contents of those slots of a service that adopt a provisional task.
+pub fn adopt(store: &Store, service: ServiceId, cluster: &Cluster) -> Vec<(SlotName, Slot)> {
+    if !store.has_stand_ins() {
+        return Vec::new();
+    }
+
+    let mut adopting = Vec::new();
+    for (name, slot) in store.written_slots(service) {
+        if let Some(slot) = adopt_into(store, slot, store.stand_ins(service, name), cluster) {
+            adopting.push((name, slot));
+        }
+    }
+    adopting
+}
+
+/// Returns the slot with a provisional task in place of its current tasks. Returns `None` unless all of those are out
+/// of service and a provisional task can be adopted.
+fn adopt_into(
+    store: &Store,
+    slot: &Slot,
+    stand_ins: &[StandIn],
+    cluster: &Cluster,
+) -> Option<Slot> {
+    let needs_task = slot.current().next().is_some()
+        && slot
+            .current()
+            .all(|task| is_out_of_service(store, task, cluster));
+    if !needs_task {
+        return None;
+    }
+
+    // Of several, choose the one that `withdrawal` keeps: the one on the node with the lowest ID.
+    let stand_in = stand_ins
+        .iter()
+        .filter(|stand_in| is_adoptable(stand_in, cluster))
+        .min_by_key(|stand_in| stand_in.node)?;
+
+    let mut slot = slot.clone();
+    // A task that still waits for a node has no container to stop, so it is dropped.
+    slot.tasks
+        .retain(|task| task.node.is_some() || task.desired > TaskState::Running);
+    for task in &mut slot.tasks {
+        if task.desired <= TaskState::Running {
+            task.last_seen = reported_state(store, task);
+            task.desired = TaskState::Shutdown;
+            "a provisional task took its place".clone_into(&mut task.note);
+        }
+    }
+    stand_in.insert_into(&mut slot);
+    slot.tasks.truncate(SLOT_TASKS_MAX);
+
+    tracing::info!(task = %stand_in.id.short(), node = %stand_in.node, "adopting a provisional task");
+    Some(slot)
+}
+
+/// Returns whether a task is held back, has no live node, or has ended.
+fn is_out_of_service(store: &Store, task: &SlotTask, cluster: &Cluster) -> bool {
+    let node = task.node.and_then(|node| cluster.nodes.get(&node));
+    task.desired == TaskState::Ready
+        || node.is_none_or(|node| node.failed)
+        || reported_state(store, task).is_some_and(TaskState::is_terminal)
+}
+
+fn is_adoptable(stand_in: &StandIn, cluster: &Cluster) -> bool {
+    let node = cluster.nodes.get(&stand_in.node);
+    stand_in.task.desired == TaskState::Running && node.is_some_and(|node| node.ready)
+}
+
+fn reported_state(store: &Store, task: &SlotTask) -> Option<TaskState> {
+    Some(store.report(task.node?, task.id)?.state)
+}

@@ -1,0 +1,7 @@
+//! The replicated state: its CRDTs, the order of users' writes, and the guards against stale copies.
+//!
+//! Start at [`store`].
+
+pub mod catalog;
+pub(crate) mod stale_state;
+pub mod store;

@@ -1,0 +1,4 @@
+//! What operators are told: the findings of `shoal status`, and alerts about them.
+
+pub mod alerts;
+pub mod findings;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use clap::{ArgAction, Parser, ValueEnum};
 use shoal_containers::driver::images::{InsecureRegistry, Mirror, RegistrySettings};
-use shoal_control::membership::founding::FOUNDERS_MIN;
+use shoal_control::membership::bootstrap::FOUNDERS_MIN;
 use shoal_control::membership::topology::MESH_LIMIT_DEFAULT;
 use shoal_control::storage::images::GcPolicy;
 use shoal_control::storage::log_retention;

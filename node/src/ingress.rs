@@ -36,7 +36,7 @@ mod connector;
 mod datagrams;
 mod forward;
 mod forwarders;
-mod front_door;
+mod http_routes;
 mod listener;
 mod memory;
 pub mod metrics;
@@ -50,7 +50,7 @@ pub mod tunnel;
 mod udp;
 
 pub use forwarders::Forwarders;
-pub use front_door::{Certificates, TaskFindings};
+pub use http_routes::{Certificates, TaskFindings};
 
 use crate::connection_tracker::{Connection, ConnectionTracker};
 use metrics::IngressMetrics;
@@ -253,8 +253,8 @@ impl Ingress {
         tokio::spawn(reconcile_ports(shared.clone(), changes));
 
         let (http, tables) = watch::channel(Arc::default());
-        let proxy = front_door::new_proxy(&shared);
-        tokio::spawn(front_door::run(shared.clone(), proxy.clone(), tables));
+        let proxy = http_routes::new_proxy(&shared);
+        tokio::spawn(http_routes::run(shared.clone(), proxy.clone(), tables));
 
         IngressHandle {
             proxy,
@@ -285,7 +285,7 @@ impl IngressHandle {
     /// Sets the round-trip time to a node, so that ports and routes can prefer nearby backends.
     pub fn set_distance(&self, node: NodeId, round_trip: Duration) {
         self.shared.distances.write().insert(node, round_trip);
-        front_door::apply_distances(&self.shared, &self.proxy);
+        http_routes::apply_distances(&self.shared, &self.proxy);
     }
 
     /// Returns a watch on the ports that could not be opened, with the reason for each.

@@ -450,7 +450,7 @@ impl TransportHandle {
     ) -> io::Result<Option<(PeerStream, CancellationToken)>> {
         let link = tokio::time::timeout(OPEN_TIMEOUT, self.link_to(node)).await?;
         let link = link.ok_or(io::ErrorKind::NotConnected)?;
-        if link.level < Level::FRONT_DOORS {
+        if link.level < Level::INGRESS_NODES {
             return Ok(None);
         }
 

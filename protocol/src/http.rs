@@ -9,7 +9,7 @@ pub use labels::{BackendProtocol, HttpRoute, RouteOptions, TlsMode};
 pub use settings::{AcmeSettings, HttpSettings, HttpSettingsError, LETS_ENCRYPT};
 
 /// Node label that selects the nodes that serve routes: `true` or `false`.
-pub const FRONT_DOOR_LABEL: &str = "shoal.front-door";
+pub const INGRESS_NODE_LABEL: &str = "shoal.front-door";
 /// Node label with the addresses at which visitors reach the node, separated by commas.
 pub const PUBLIC_ADDRESS_LABEL: &str = "shoal.public-address";
 /// Port on which ingress nodes serve HTTP.

@@ -116,14 +116,14 @@ impl Level {
     /// From this level on, a job can follow the ingress nodes, routes have affinity, a canonical name, prefix stripping
     /// and HTTPS to containers, and ingress nodes report failing tasks. Nodes of this level multiplex the tunnels of
     /// routes.
-    pub const FRONT_DOORS: Level = Level(5);
+    pub const INGRESS_NODES: Level = Level(5);
 
     /// From this level on, tasks report the volumes that their spec does not name
     /// ([`crate::value::TaskReport::unnamed_volumes`]), standbys copy those of an image, a renamed service inherits
     /// them, and a standby without disk space is replaced.
     pub const MOUNTED_DATA: Level = Level(6);
 
-    /// From this level on, a node reports that it is unfit ([`crate::value::NodeStatus::impairment`]).
+    /// From this level on, a node reports that it is unfit ([`crate::value::NodeStatus::unfitness`]).
     pub const FITNESS: Level = Level(6);
 
     /// From this level on, updates can be guarded ([`crate::spec::guard`]), and ingress nodes report their verdicts on

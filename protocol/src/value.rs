@@ -33,8 +33,8 @@ pub use alerts::Alerts;
 pub use cluster::{ClusterObject, FORMER_ROOTS_MAX};
 pub(crate) use node_status::EMBEDDED;
 pub use node_status::{
-    FAILING_TASKS_MAX, Impairment, ImpairmentKind, NodeStatus, RANGES_MAX, STRAYS_MAX,
-    VERDICTS_MAX, VOLUMES_MAX, Verdict,
+    FAILING_TASKS_MAX, NodeStatus, RANGES_MAX, STRAYS_MAX, Unfitness, UnfitnessKind, VERDICTS_MAX,
+    VOLUMES_MAX, Verdict,
 };
 pub use provisional::{
     PROVISIONAL_PER_SLOT_MAX, PROVISIONAL_TASKS_MAX, ProvisionalTask, ProvisionalTasks,
@@ -318,8 +318,8 @@ pub struct ServiceObject {
     pub runs: Option<Runs>,
     /// The last rebalancing since the spec was written.
     pub rebalance: Option<Rebalance>,
-    /// The addresses for the last run of a job that follows the ingress nodes. Empty below [`Level::FRONT_DOORS`].
-    pub front_doors: Vec<IpAddr>,
+    /// The addresses for the last run of a job that follows the ingress nodes. Empty below [`Level::INGRESS_NODES`].
+    pub ingress_nodes: Vec<IpAddr>,
 }
 
 impl ServiceObject {
@@ -670,7 +670,7 @@ mod round_trip {
             update: None,
             runs: None,
             rebalance: None,
-            front_doors: Vec::new(),
+            ingress_nodes: Vec::new(),
         };
         let want = [codec::VERSION, 1, 1, 2, 2, b'{', b'}', 0, 0, 0, 0, 0];
         assert_eq!(Value::Service(service).encode().unwrap(), want);
@@ -765,7 +765,7 @@ mod round_trip {
             update: None,
             runs: None,
             rebalance: None,
-            front_doors: Vec::new(),
+            ingress_nodes: Vec::new(),
         };
         let scaled = ServiceObject {
             index: 2,

@@ -329,7 +329,8 @@ pub struct StandbyCopy {
     /// The volume from which it was taken.
     pub identity: Identity,
     /// Random identifier of its replication cycle. Copies of one cycle show their volumes at the same moment.
-    pub round: u64,
+    #[serde(rename = "round")]
+    pub cycle: u64,
     /// The copy contains all writes before this time, by the standby's clock.
     pub taken: WallTime,
     /// Milliseconds for which the cycle froze the writers.

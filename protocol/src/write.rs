@@ -188,8 +188,8 @@ pub enum Write {
         /// The changes, each with the record that it replaces.
         changes: Vec<VolumeChange>,
     },
-    /// Starts a run of a job that follows the ingress nodes, unless one is in progress. Needs [`Level::FRONT_DOORS`].
-    RunForFrontDoors {
+    /// Starts a run of a job that follows the ingress nodes, unless one is in progress. Needs [`Level::INGRESS_NODES`].
+    RunForIngressNodes {
         /// Identifier of the job.
         id: ServiceId,
         /// The public addresses of the healthy ingress nodes.
@@ -261,7 +261,7 @@ impl Write {
             | Self::UpdateTls { .. }
             | Self::AdvanceSchedule { .. }
             | Self::RunJob { .. }
-            | Self::RunForFrontDoors { .. }
+            | Self::RunForIngressNodes { .. }
             | Self::Rebalance { .. }
             | Self::RemoveObject { .. }
             | Self::UpdateStandbyVolumes { .. }
@@ -307,7 +307,7 @@ impl Write {
             | Self::RemoveNode { .. }
             | Self::AdvanceSchedule { .. }
             | Self::RunJob { .. }
-            | Self::RunForFrontDoors { .. }
+            | Self::RunForIngressNodes { .. }
             | Self::Rebalance { .. }
             | Self::RemoveObject { .. }
             | Self::UpdateStandbyVolumes { .. }

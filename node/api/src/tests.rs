@@ -175,7 +175,7 @@ fn service(store: &mut Store, id: ServiceId, spec: &str, index: u64) {
         update: None,
         runs: None,
         rebalance: None,
-        front_doors: Vec::new(),
+        ingress_nodes: Vec::new(),
         ports,
     };
     put(store, Key::Service(id), &value::Value::Service(object));

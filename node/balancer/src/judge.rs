@@ -38,7 +38,7 @@ pub enum Verdict {
     Failed(String),
 }
 
-/// The evidence on one task. Each `now` is the time since its trial began.
+/// The evidence on one task. Each `now` is the time since its check began.
 #[derive(Debug)]
 pub struct Judge {
     verdict: Option<Verdict>,

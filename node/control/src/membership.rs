@@ -2,13 +2,13 @@
 //!
 //! Start at [`view`], the failure detector.
 
+pub mod bootstrap;
 pub mod certificates;
 pub(crate) mod clock_skew;
 pub mod dialer;
 pub mod discovery;
 pub mod drain;
 pub mod fitness;
-pub mod founding;
 pub mod links;
 pub mod renewal;
 pub mod topology;

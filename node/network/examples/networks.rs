@@ -176,7 +176,7 @@ fn put_service(store: &mut Store, service: u32) -> Result<()> {
         update: None,
         runs: None,
         rebalance: None,
-        front_doors: Vec::new(),
+        ingress_nodes: Vec::new(),
         ports: Vec::new(),
     };
 

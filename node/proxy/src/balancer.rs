@@ -137,7 +137,7 @@ impl Upstream {
     }
 
     /// Returns true for a new task of a guarded update.
-    pub(crate) fn is_on_trial(&self) -> bool {
+    pub(crate) fn is_canary(&self) -> bool {
         self.rollout().scrutiny != Scrutiny::None
     }
 

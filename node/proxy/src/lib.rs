@@ -11,6 +11,7 @@ mod affinity;
 mod backend_stream;
 mod balancer;
 mod budget;
+mod canary;
 mod clock;
 mod config;
 mod connect;
@@ -39,7 +40,6 @@ mod stream;
 mod table;
 mod target;
 mod tls;
-mod trial;
 mod upgrade;
 mod worker;
 

@@ -14,13 +14,13 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
+use crate::canary::{self, CanaryChecks};
 use crate::config::Config;
 use crate::handshake::Accepted;
 use crate::responses::Outcome;
 use crate::router::Router;
 use crate::server;
 use crate::table::{Route, Scheme, Table};
-use crate::trial::{self, Trials};
 use crate::worker::{Shared, Worker};
 
 /// Delay after a failed accept, so that other connections can close and free descriptors or memory.
@@ -38,7 +38,7 @@ pub struct Proxy {
     shared: Arc<Shared>,
     workers: Arc<[Arc<Worker>]>,
     /// Locked while a table is applied, as each table builds on the previous one.
-    trials: Arc<Mutex<Trials>>,
+    canaries: Arc<Mutex<CanaryChecks>>,
 }
 
 impl Proxy {
@@ -54,14 +54,14 @@ impl Proxy {
         Self {
             shared,
             workers,
-            trials: Arc::default(),
+            canaries: Arc::default(),
         }
     }
 
     /// Replaces the table for all further requests and handshakes. No client connection is closed. Connections to
     /// backends that are no longer listed are closed as soon as they are idle.
     pub fn apply(&self, table: Table) {
-        let mut trials = self.trials.lock();
+        let mut canaries = self.canaries.lock();
         let Shared {
             router, metrics, ..
         } = &*self.shared;
@@ -77,10 +77,10 @@ impl Proxy {
             Instant::now(),
         ));
 
-        // The table is published first, because new trials and the requests that `retire` wakes read it.
+        // The table is published first, because new checks and the requests that `retire` wakes read it.
         router.send_replace(next.clone());
         previous.retire(&next);
-        trials.follow(&next, &self.workers[0]);
+        canaries.follow(&next, &self.workers[0]);
     }
 
     /// Updates the round-trip time to each node in the current table.
@@ -90,9 +90,9 @@ impl Proxy {
         }
     }
 
-    /// Returns the verdicts on the tasks that are on trial, the most important first.
+    /// Returns the verdicts on the canaries, the most important first.
     pub fn verdicts(&self) -> Vec<(u128, Verdict)> {
-        self.trials.lock().verdicts()
+        self.canaries.lock().verdicts()
     }
 
     /// Completes when a verdict may have changed since the last call.
@@ -104,7 +104,7 @@ impl Proxy {
     /// The route need not be in the table.
     pub async fn check(&self, route: Route) -> Result<u16, String> {
         let shared = self.shared.clone();
-        let checked = self.workers[0].runtime.spawn(trial::check(shared, route));
+        let checked = self.workers[0].runtime.spawn(canary::check(shared, route));
         match checked.await {
             Ok(Outcome::Status(status)) => Ok(status),
             Ok(Outcome::Silent(error)) => Err(error.to_string()),

@@ -1,4 +1,4 @@
-//! Records a backend's responses to visitors: its recent server errors and, during an update, the evidence for a trial.
+//! Records a backend's responses to visitors: its recent server errors and, during an update, the evidence for a check.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;

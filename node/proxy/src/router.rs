@@ -33,8 +33,8 @@ pub(crate) struct Router {
     /// Keyed by host name. A wildcard is stored without its asterisk, as `.example.com`.
     hosts: HashMap<String, VirtualHost>,
     pub(crate) upstreams: HashMap<UpstreamKey, Arc<Upstream>>,
-    /// The first route of each backend that is on trial.
-    pub(crate) trials: HashMap<UpstreamKey, Arc<ActiveRoute>>,
+    /// The first route of each canary.
+    pub(crate) canaries: HashMap<UpstreamKey, Arc<ActiveRoute>>,
     /// Keyed by service name.
     shares: HashMap<String, Shares>,
     restarting: BTreeSet<u128>,
@@ -59,7 +59,7 @@ pub(crate) struct ActiveRoute {
     /// Its path has no trailing slash, and its backends have been moved to `upstreams`.
     pub(crate) config: Route,
     pub(crate) upstreams: Vec<Arc<Upstream>>,
-    /// True while two versions run, or a backend is on trial.
+    /// True while two versions run, or a backend is a canary.
     pub(crate) is_updating: bool,
     pub(crate) hsts: Option<HeaderValue>,
     pub(crate) metrics: Arc<RouteMetrics>,
@@ -92,7 +92,7 @@ impl Router {
         let mut router = Self {
             hosts: HashMap::new(),
             upstreams: HashMap::new(),
-            trials: HashMap::new(),
+            canaries: HashMap::new(),
             shares: HashMap::new(),
             restarting,
             is_cut_off: cut_off,
@@ -186,14 +186,10 @@ impl Router {
     /// Adds a route, unless its host has one with the same path.
     fn add_route(&mut self, route: ActiveRoute, certificate: Option<Arc<CertifiedKey>>) {
         let route = Arc::new(route);
-        for backend in route
-            .upstreams
-            .iter()
-            .filter(|backend| backend.is_on_trial())
-        {
+        for backend in route.upstreams.iter().filter(|backend| backend.is_canary()) {
             // A wildcard has no name to probe with, so any other route is better.
             let known = self
-                .trials
+                .canaries
                 .entry(backend.key())
                 .or_insert_with(|| route.clone());
             if known.config.host.starts_with('*') {
@@ -285,10 +281,10 @@ impl Router {
 }
 
 impl ActiveRoute {
-    /// Returns the backends that are the baseline for those on trial.
+    /// Returns the backends that are the baseline for canaries.
     pub(crate) fn old_backends(&self) -> impl Iterator<Item = &Arc<Upstream>> {
         let backends = self.upstreams.iter();
-        backends.filter(|backend| !backend.is_on_trial() && !backend.is_suspect())
+        backends.filter(|backend| !backend.is_canary() && !backend.is_suspect())
     }
 
     fn host_key(&self) -> &str {

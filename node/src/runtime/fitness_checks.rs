@@ -13,7 +13,7 @@ use shoal_containers::driver::Driver;
 use shoal_control::core::Event;
 use shoal_control::membership::fitness::CHECK_INTERVAL;
 use shoal_control::status::findings::one_line;
-use shoal_protocol::value::{Impairment, ImpairmentKind};
+use shoal_protocol::value::{Unfitness, UnfitnessKind};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
@@ -56,7 +56,7 @@ struct Checks {
 
 impl Checks {
     /// Runs all checks for one interval, and returns the failure that matters most.
-    fn run(&mut self) -> Option<Impairment> {
+    fn run(&mut self) -> Option<Unfitness> {
         self.data.start();
         if let Some(volumes) = &mut self.volumes {
             volumes.start();
@@ -71,8 +71,8 @@ impl Checks {
         // Only one failure is reported, but the cluster must learn in any case that this node cannot store a vote.
         let blocks_store = data
             .as_ref()
-            .is_some_and(|failure| failure.kind == ImpairmentKind::DiskFailed);
-        Some(Impairment {
+            .is_some_and(|failure| failure.kind == UnfitnessKind::DiskFailed);
+        Some(Unfitness {
             blocks_store,
             ..volumes.or(data).or(engine)?
         })
@@ -96,7 +96,7 @@ impl Checks {
     }
 
     /// Evaluates the request to the container runtime. Its first success also tells where to check the volumes' disk.
-    fn engine_failure(&mut self) -> Option<Impairment> {
+    fn engine_failure(&mut self) -> Option<Unfitness> {
         let detail = match take_result(&mut self.engine) {
             Some(Ok(volumes)) => {
                 self.volumes
@@ -106,7 +106,7 @@ impl Checks {
             Some(Err(error)) => format!("its container runtime fails: {error}"),
             None => "its container runtime does not respond".to_owned(),
         };
-        Some(impairment(ImpairmentKind::Runtime, false, &detail))
+        Some(unfitness(UnfitnessKind::Runtime, false, &detail))
     }
 }
 
@@ -141,25 +141,25 @@ impl DiskCheck {
         }
     }
 
-    fn failure(&mut self) -> Option<Impairment> {
+    fn failure(&mut self) -> Option<Unfitness> {
         // No write is in progress if its thread failed to start.
         self.write.as_ref()?;
 
         let (kind, problem) = match take_result(&mut self.write) {
-            None => (ImpairmentKind::DiskFailed, "does not respond".to_owned()),
+            None => (UnfitnessKind::DiskFailed, "does not respond".to_owned()),
             Some(Ok(())) => return None,
             Some(Err(error)) => match error.kind() {
                 // There is no volume yet, or this daemon cannot access the engine's directory.
                 io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied => return None,
                 io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
-                    (ImpairmentKind::DiskFull, "is full".to_owned())
+                    (UnfitnessKind::DiskFull, "is full".to_owned())
                 }
-                _ => (ImpairmentKind::DiskFailed, format!("fails writes: {error}")),
+                _ => (UnfitnessKind::DiskFailed, format!("fails writes: {error}")),
             },
         };
 
         let detail = format!("its disk with {} {problem}", self.directory.display());
-        Some(impairment(kind, self.has_volumes, &detail))
+        Some(unfitness(kind, self.has_volumes, &detail))
     }
 }
 
@@ -189,9 +189,9 @@ fn write_probe(directory: &Path) -> io::Result<()> {
     Ok(())
 }
 
-fn impairment(kind: ImpairmentKind, affects_volumes: bool, detail: &str) -> Impairment {
+fn unfitness(kind: UnfitnessKind, affects_volumes: bool, detail: &str) -> Unfitness {
     tracing::debug!(detail, "a fitness check of this node failed");
-    Impairment {
+    Unfitness {
         kind,
         affects_volumes,
         blocks_store: false,

@@ -11,7 +11,8 @@ use shoal_api::{DockerProxy, InitOptions};
 use shoal_containers::driver;
 use shoal_containers::driver::metrics::InstrumentedDriver;
 use shoal_containers::driver::secrets::TaskFiles;
-use shoal_control::core::{Boot, Control, Event, LostChanges, bootstrap};
+use shoal_control::core::bootstrap::first_records;
+use shoal_control::core::{Boot, Control, Event, LostChanges};
 use shoal_control::faults::Faults;
 use shoal_control::lease;
 use shoal_control::network::overlay::plan;
@@ -48,8 +49,8 @@ use crate::ingress::{self, CONNECTIONS_MAX, Ingress, IngressConfig, IngressHandl
 use crate::transport::{self, TransportConfig, TransportEvent, TransportHandle};
 
 mod autolock;
+mod bootstrap;
 mod departure;
-mod founding;
 mod join;
 mod leave;
 mod recovery;
@@ -118,9 +119,8 @@ impl Daemon {
         let (membership, cluster) = found_cluster(&key, &settings, secret, wall)
             .map_err(|error| MembershipError::Failed(error.to_string()))?;
         let cluster = ClusterObject { shown, ..cluster }.with_defaults();
-        let (records, leases) =
-            bootstrap::first_records(key.node_id(), availability, cluster, wall)
-                .map_err(|error| MembershipError::Failed(error.to_string()))?;
+        let (records, leases) = first_records(key.node_id(), availability, cluster, wall)
+            .map_err(|error| MembershipError::Failed(error.to_string()))?;
 
         let start = InitialState {
             key,

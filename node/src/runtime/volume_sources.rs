@@ -161,7 +161,7 @@ impl SourceClient for TransportSources {
         response.await.map(drop)
     }
 
-    async fn round(&self, node: NodeId, request: TarStream) -> Result<TarStream, VolumeError> {
+    async fn cycle(&self, node: NodeId, request: TarStream) -> Result<TarStream, VolumeError> {
         let path = "/shoal/standby/round".to_owned();
         let body = Body::from_stream(request);
         let response = self.send(node, Method::POST, path, body, UPLOAD_TIMEOUT);

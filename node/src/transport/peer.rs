@@ -2,7 +2,7 @@
 //!
 //! The node proves that it knows the secret, and the seed does the same. A manager then gives it the managers' join
 //! token, with which it joins like any other node. A seed that is not in a cluster reports which nodes it has found: see
-//! [`shoal_control::membership::founding`].
+//! [`shoal_control::membership::bootstrap`].
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;

@@ -28,7 +28,7 @@ pub(super) const CONTROL: [(StreamProtocol, Level); 7] = [
     (StreamProtocol::new("/shoal/control/1"), Level(1)),
 ];
 pub(super) const TUNNEL: StreamProtocol = StreamProtocol::new("/shoal/tunnel/1");
-/// Many tunnels of an ingress node, from [`Level::FRONT_DOORS`] on. It has its own framing.
+/// Many tunnels of an ingress node, from [`Level::INGRESS_NODES`] on. It has its own framing.
 pub(super) const TRUNK: StreamProtocol = StreamProtocol::new("/shoal/trunk/1");
 /// A tunnel for datagrams. Nodes of versions without it refuse the protocol when it is negotiated.
 pub(super) const DATAGRAMS: StreamProtocol = StreamProtocol::new("/shoal/datagrams/1");

@@ -114,7 +114,7 @@ pub trait SourceClient: Send + Sync + 'static {
     async fn has_volume(&self, node: NodeId, name: &str) -> Result<bool, VolumeError>;
 
     /// Asks the node for one replication cycle of changes for this node's standby copies.
-    async fn round(&self, node: NodeId, request: TarStream) -> Result<TarStream, VolumeError>;
+    async fn cycle(&self, node: NodeId, request: TarStream) -> Result<TarStream, VolumeError>;
 
     /// Asks a standby of this node to run a replication cycle now, and waits until it has committed the cycle.
     async fn flush(&self, node: NodeId) -> Result<(), VolumeError>;

@@ -1,7 +1,7 @@
 //! Keeps standby copies of volumes, and promotes them. [`shoal_control::storage::volumes::plan`] decides what is due.
 //!
 //! A copy is a hidden volume on the standby node, which asks the primary for the latest changes after each interval.
-//! One such update is a *replication cycle*, called `round` in identifiers, in stored data and on the wire.
+//! One such update is a *replication cycle*, called `round` in stored data and on the wire.
 //!
 //! | module | subject |
 //! | --- | --- |

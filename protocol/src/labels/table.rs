@@ -166,7 +166,7 @@ pub const ON: Label = service(
 )
 .needing(feature(
     "a job that follows the ingress nodes",
-    Level::FRONT_DOORS,
+    Level::INGRESS_NODES,
 ));
 
 /// See [`crate::spec::rebalance`].
@@ -227,7 +227,7 @@ pub const ALL: &[Label] = &[
     )
     .needing(Feature {
         only_for: Some("https"),
-        ..feature("HTTPS to a container", Level::FRONT_DOORS)
+        ..feature("HTTPS to a container", Level::INGRESS_NODES)
     }),
     service(
         "shoal.http.PORT.timeout",
@@ -246,19 +246,19 @@ pub const ALL: &[Label] = &[
         Choice(&["cookie", "off"]),
         "whether a cookie pins each browser to one task; off by default",
     )
-    .needing(feature("affinity", Level::FRONT_DOORS)),
+    .needing(feature("affinity", Level::INGRESS_NODES)),
     service(
         "shoal.http.PORT.canonical",
         Text("a host name"),
         "the host name to which the others redirect with 308",
     )
-    .needing(feature("a canonical name", Level::FRONT_DOORS)),
+    .needing(feature("a canonical name", Level::INGRESS_NODES)),
     service(
         "shoal.http.PORT.strip-prefix",
         Choice(&["true", "false"]),
         "whether tasks get the path without the route's prefix; false by default",
     )
-    .needing(feature("stripping a prefix", Level::FRONT_DOORS)),
+    .needing(feature("stripping a prefix", Level::INGRESS_NODES)),
     service(
         "shoal.publish.PORT",
         Text("an IP address"),

@@ -36,7 +36,7 @@ pub const TIME_VARIABLE: &str = "SHOAL_SCHEDULED_TIME";
 pub const ON: &str = table::ON.name;
 
 /// Environment variable with the ingress nodes' addresses for the tasks of such a job, separated by spaces.
-pub const FRONT_DOORS_VARIABLE: &str = "SHOAL_FRONT_DOORS";
+pub const INGRESS_NODES_VARIABLE: &str = "SHOAL_FRONT_DOORS";
 
 /// The default timeout of such a job. It is short, because a run that hangs delays the next change.
 const ON_TIMEOUT_DEFAULT: Duration = Duration::from_secs(300);
@@ -70,7 +70,7 @@ impl Schedule {
     pub fn of(spec: &ServiceSpec) -> Result<Option<Self>, SpecError> {
         refuse_unknown_labels(spec)?;
         if table::ON.choice(&spec.labels)?.is_some() {
-            return Self::on_front_doors(spec).map(Some);
+            return Self::on_ingress_nodes(spec).map(Some);
         }
         if let Some(expression) = spec.labels.get(SCHEDULE) {
             return Self::from_expression(spec, expression).map(Some);
@@ -120,7 +120,7 @@ impl Schedule {
         Ok(schedule)
     }
 
-    fn on_front_doors(spec: &ServiceSpec) -> Result<Self, SpecError> {
+    fn on_ingress_nodes(spec: &ServiceSpec) -> Result<Self, SpecError> {
         if !spec.mode.is_job() {
             return Err(invalid(
                 ON,
@@ -143,7 +143,7 @@ impl Schedule {
     }
 
     /// Returns true if the job has no times, and runs when the healthy ingress nodes change.
-    pub fn follows_front_doors(&self) -> bool {
+    pub fn follows_ingress_nodes(&self) -> bool {
         self.cron.is_none()
     }
 

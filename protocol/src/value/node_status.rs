@@ -66,12 +66,12 @@ pub struct NodeStatus {
     /// What the node knows about the failover of volumes. Empty below [`crate::Level::CHECKED_STANDBY`].
     pub volume_checks: VolumeChecks,
     /// The tasks from which this ingress node repeatedly gets no response, each with the cause, at most
-    /// [`FAILING_TASKS_MAX`]. Empty below [`crate::Level::FRONT_DOORS`].
+    /// [`FAILING_TASKS_MAX`]. Empty below [`crate::Level::INGRESS_NODES`].
     pub failing_tasks: BTreeMap<TaskId, String>,
     /// The volumes whose standby copies do not fit on this node's disk. Empty below [`crate::Level::MOUNTED_DATA`].
     pub oversized_copies: BTreeSet<String>,
     /// The reason why the node is unfit. `None` if it is fit, and below [`crate::Level::FITNESS`].
-    pub impairment: Option<Impairment>,
+    pub unfitness: Option<Unfitness>,
     /// This ingress node's verdicts on the new tasks of guarded updates, at most [`VERDICTS_MAX`]. Empty below
     /// [`crate::Level::GUARDED_UPDATES`].
     pub verdicts: BTreeMap<TaskId, Verdict>,
@@ -92,9 +92,9 @@ pub enum Verdict {
 
 /// A condition that keeps a live node from running tasks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Impairment {
+pub struct Unfitness {
     /// The kind of condition.
-    pub kind: ImpairmentKind,
+    pub kind: UnfitnessKind,
     /// True if it affects the disk with the node's volumes.
     pub affects_volumes: bool,
     /// True if the disk with the node's store hangs or fails, so that the node cannot vote.
@@ -105,9 +105,9 @@ pub struct Impairment {
     pub detail: String,
 }
 
-/// The kinds of [`Impairment`].
+/// The kinds of [`Unfitness`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ImpairmentKind {
+pub enum UnfitnessKind {
     /// A disk hangs, or fails all writes.
     DiskFailed,
     /// A disk has no free space.
@@ -118,7 +118,7 @@ pub enum ImpairmentKind {
     ShuttingDown,
 }
 
-impl ImpairmentKind {
+impl UnfitnessKind {
     /// Returns false if the condition is planned.
     pub fn is_fault(self) -> bool {
         self != Self::ShuttingDown
@@ -156,7 +156,7 @@ impl NodeStatus {
         let unset = [
             self.nonempty_image_volumes.is_empty(),
             self.verdicts.is_empty(),
-            self.impairment.is_none(),
+            self.unfitness.is_none(),
             self.oversized_copies.is_empty(),
             self.failing_tasks.is_empty(),
             self.volume_checks.is_empty(),

@@ -106,7 +106,7 @@ impl super::ServiceObject {
     /// Returns the number of trailing fields that are zero. Each encodes to one byte.
     pub(super) fn trailing_zero_fields(&self) -> usize {
         let unset = [
-            self.front_doors.is_empty(),
+            self.ingress_nodes.is_empty(),
             self.rebalance.is_none(),
             self.runs.is_none(),
             self.update.is_none(),

@@ -72,7 +72,7 @@ impl Sim {
         }
         check_keys(store, &self.hosts)?;
 
-        for task in store.reported_stand_ins() {
+        for task in store.reported_provisional_tasks() {
             if running.iter().any(|host| host.id == task.node) {
                 return Err(format!("a provisional task is left: {task:?}"));
             }

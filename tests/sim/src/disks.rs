@@ -6,7 +6,7 @@ use std::time::Duration;
 use shoal_control::core::Event;
 use shoal_control::membership::fitness::CHECK_INTERVAL;
 use shoal_control::task::DriverCall;
-use shoal_protocol::value::{Impairment, ImpairmentKind};
+use shoal_protocol::value::{Unfitness, UnfitnessKind};
 use shoal_protocol::{TaskId, Time};
 
 use super::{HostEvent, Sim};
@@ -88,18 +88,18 @@ impl Sim {
         self.crash(index, all);
     }
 
-    fn disk_failure(&self, index: usize) -> Option<Impairment> {
+    fn disk_failure(&self, index: usize) -> Option<Unfitness> {
         let (kind, detail) = if self.disks.is_hung(index) {
-            (ImpairmentKind::DiskFailed, "its disk does not respond")
+            (UnfitnessKind::DiskFailed, "its disk does not respond")
         } else if self.full_disks.contains(&index) {
-            (ImpairmentKind::DiskFull, "its disk is full")
+            (UnfitnessKind::DiskFull, "its disk is full")
         } else {
             return None;
         };
-        Some(Impairment {
+        Some(Unfitness {
             kind,
             affects_volumes: true,
-            blocks_store: kind == ImpairmentKind::DiskFailed,
+            blocks_store: kind == UnfitnessKind::DiskFailed,
             since: self.hosts[index].clock(self.now()).wall,
             detail: detail.to_owned(),
         })

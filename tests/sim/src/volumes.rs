@@ -363,7 +363,7 @@ impl Sim {
     /// Copies all volumes of a replication from their primary, or none.
     fn replicate(&mut self, index: usize, replication: Replication) {
         let primary = self.indices[&replication.primary];
-        let round = self.random.random();
+        let cycle = self.random.random();
         let taken = self.hosts[index].clock(self.now()).wall;
 
         let mut copies = Vec::new();
@@ -373,7 +373,7 @@ impl Sim {
             };
             let copy = StandbyCopy {
                 identity,
-                round,
+                cycle,
                 taken,
                 ..StandbyCopy::default()
             };

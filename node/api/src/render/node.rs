@@ -88,8 +88,8 @@ fn message(view: &NodeView) -> String {
         if status.restarting {
             parts.push("announced a restart".to_owned());
         }
-        if let Some(impairment) = &status.impairment {
-            parts.push(format!("unfit for tasks: {}", one_line(&impairment.detail)));
+        if let Some(unfitness) = &status.unfitness {
+            parts.push(format!("unfit for tasks: {}", one_line(&unfitness.detail)));
         }
         for (port, error) in &status.port_errors {
             parts.push(format!("port {port}: {error}"));

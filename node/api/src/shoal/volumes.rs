@@ -46,7 +46,7 @@ pub(super) fn routes(api: &Api) -> Router<Api> {
             "/shoal/volumes/{name}/promote",
             post(standby_routes::promote),
         )
-        .route("/shoal/standby/round", post(standby_routes::round))
+        .route("/shoal/standby/round", post(standby_routes::cycle))
         .route("/shoal/standby/flush", post(standby_routes::flush))
         .route("/shoal/moves/{ticket}/base", post(standby_routes::set_base))
         .route(

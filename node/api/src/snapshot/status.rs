@@ -7,7 +7,7 @@ use shoal_control::membership::renewal::Validity;
 use shoal_control::status::findings::{Findings, Problem, one_line};
 use shoal_protocol::lease::{LeaseId, VoterSet};
 use shoal_protocol::status::{LeaseReport, LinkReport, NodeReport, StatusReport};
-use shoal_protocol::value::{ImpairmentKind, NodeStatus};
+use shoal_protocol::value::{NodeStatus, UnfitnessKind};
 use shoal_protocol::{ClusterId, Level, NodeId, WallTime};
 
 use super::NodeState;
@@ -268,17 +268,17 @@ fn absence_warning(facts: &StatusFacts, node: &NodeFacts) -> String {
 
 /// Describes a live node that reports that it cannot work.
 fn unfit_warning(node: &NodeFacts) -> Option<String> {
-    let impairment = node.status.as_ref()?.impairment.as_ref()?;
+    let unfitness = node.status.as_ref()?.unfitness.as_ref()?;
     if node.state == NodeState::Down {
         return None;
     }
 
-    let remedy = match impairment.kind {
-        ImpairmentKind::DiskFailed => "; repair the disk, or remove the node",
-        ImpairmentKind::DiskFull => "; free disk space there, for example with 'shoal image prune'",
-        ImpairmentKind::Runtime | ImpairmentKind::ShuttingDown => "",
+    let remedy = match unfitness.kind {
+        UnfitnessKind::DiskFailed => "; repair the disk, or remove the node",
+        UnfitnessKind::DiskFull => "; free disk space there, for example with 'shoal image prune'",
+        UnfitnessKind::Runtime | UnfitnessKind::ShuttingDown => "",
     };
-    let cause = one_line(&impairment.detail);
+    let cause = one_line(&unfitness.detail);
     Some(format!(
         "node {} is unfit for tasks: {cause}{remedy}",
         name(node)
@@ -287,11 +287,11 @@ fn unfit_warning(node: &NodeFacts) -> Option<String> {
 
 /// Returns whether a node responds, and has a disk on which it can store its votes.
 fn can_vote(node: &NodeFacts) -> bool {
-    let impairment = node
+    let unfitness = node
         .status
         .as_ref()
-        .and_then(|status| status.impairment.as_ref());
-    node.state == NodeState::Ready && !impairment.is_some_and(|impairment| impairment.blocks_store)
+        .and_then(|status| status.unfitness.as_ref());
+    node.state == NodeState::Ready && !unfitness.is_some_and(|unfitness| unfitness.blocks_store)
 }
 
 fn check(facts: &StatusFacts) -> Findings {

@@ -11,7 +11,7 @@ use shoal_protocol::message::PeerMessage;
 use shoal_protocol::record::Record;
 use shoal_protocol::spec::PublishedPort;
 use shoal_protocol::token::{Role, RoleGrant};
-use shoal_protocol::value::{Impairment, NodeStatus};
+use shoal_protocol::value::{NodeStatus, Unfitness};
 use shoal_protocol::write::{Write, WriteError, Written};
 use shoal_protocol::{Key, Level, NodeId, ObjectId, ServiceId, TaskId};
 
@@ -129,7 +129,7 @@ pub enum Event {
     Status(Box<NodeStatus>),
     /// A check of this node's disks and container runtime has finished or timed out; `None` if it passed. One is due
     /// every [`crate::membership::fitness::CHECK_INTERVAL`].
-    Checked(Option<Impairment>),
+    Checked(Option<Unfitness>),
     /// The machine is shutting down, so its containers are about to exit.
     ShuttingDown,
     /// This node has a new certificate and presents it to other nodes. A new certificate of another node comes with

@@ -164,7 +164,7 @@ impl Leadership {
         });
 
         let mut fit = candidates.clone();
-        fit.retain(|node| fitness::impairment(store, *node).is_none());
+        fit.retain(|node| fitness::unfitness(store, *node).is_none());
         if fit.is_empty() || lacks_granters {
             return candidates;
         }

@@ -335,7 +335,7 @@ mod tests {
             update: None,
             runs: None,
             rebalance: None,
-            front_doors: Vec::new(),
+            ingress_nodes: Vec::new(),
         };
         let ask = |store: &Store, node, task| credentials_for(store, NodeId(node), TaskId(task));
         assert!(

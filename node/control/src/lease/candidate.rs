@@ -321,7 +321,7 @@ impl Leases {
             && self.journal.started
             && (self.may_hold() || self.voters().contains(self.me));
         if polls_voters || !asks.is_empty() || !self.candidate.releases.is_empty() {
-            self.send_round(asks, now);
+            self.send_cycle(asks, now);
         }
     }
 
@@ -347,7 +347,7 @@ impl Leases {
         LeaseRequest { lease, epoch }
     }
 
-    fn send_round(&mut self, asks: Vec<LeaseRequest>, now: Time) {
+    fn send_cycle(&mut self, asks: Vec<LeaseRequest>, now: Time) {
         let candidate = &mut self.candidate;
         candidate.round += 1;
         candidate.rounds.push_back((candidate.round, now));

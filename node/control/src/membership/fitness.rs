@@ -1,6 +1,6 @@
 //! Decides whether a node can work, from the checks of its disks and its container runtime.
 //!
-//! A node that responds to pings may still be unable to run a task. It then reports an [`Impairment`] in its status,
+//! A node that responds to pings may still be unable to run a task. It then reports an [`Unfitness`] in its status,
 //! and is *unfit*: it gets no new tasks, holds no leases and keeps no standby copies. Its stateless tasks move, and its
 //! volumes may fail over to their standbys. The models are Elasticsearch's file system health check and CockroachDB's
 //! detection of disk stalls.
@@ -10,7 +10,7 @@ use std::time::Duration;
 use shoal_protocol::lease::VoterSet;
 use shoal_protocol::spec::data_class::{DataClass, Event};
 use shoal_protocol::spec::{ModeKind, OnNodeLoss, ServiceSpec};
-use shoal_protocol::value::{Impairment, ImpairmentKind};
+use shoal_protocol::value::{Unfitness, UnfitnessKind};
 use shoal_protocol::{NodeId, WallTime};
 
 use crate::state::store::Store;
@@ -28,32 +28,32 @@ const PASSES_MIN: u32 = 3;
 #[derive(Debug, Default)]
 pub(crate) struct Fitness {
     /// The failure that the last check found, with the time at which it was first found.
-    latest: Option<Impairment>,
+    latest: Option<Unfitness>,
     failures: u32,
     passes: u32,
     has_passed: bool,
-    reported: Option<Impairment>,
+    reported: Option<Unfitness>,
 }
 
 impl Fitness {
-    /// Returns the impairment to report.
-    pub(crate) fn impairment(&self) -> Option<&Impairment> {
+    /// Returns the unfitness to report.
+    pub(crate) fn unfitness(&self) -> Option<&Unfitness> {
         self.reported.as_ref()
     }
 
     /// Counts the result of a check. Returns whether the report has changed.
-    pub(crate) fn observe(&mut self, failure: Option<Impairment>) -> bool {
+    pub(crate) fn observe(&mut self, failure: Option<Unfitness>) -> bool {
         match failure {
             Some(failure) => self.count_failure(failure),
             None => self.count_pass(),
         }
     }
 
-    fn count_failure(&mut self, failure: Impairment) -> bool {
+    fn count_failure(&mut self, failure: Unfitness) -> bool {
         self.passes = 0;
         self.failures = self.failures.saturating_add(1);
         // A disk that is full at startup was probably full before, and the node must not appear fit in the meantime.
-        let was_full = !self.has_passed && failure.kind == ImpairmentKind::DiskFull;
+        let was_full = !self.has_passed && failure.kind == UnfitnessKind::DiskFull;
         let is_confirmed = was_full || self.failures >= FAILURES_MIN || self.reported.is_some();
 
         // A failure that continues keeps its first time and text, so that the status does not change with each check.
@@ -71,8 +71,8 @@ impl Fitness {
             return false;
         }
         self.reported.clone_from(&self.latest);
-        if let Some(impairment) = &self.reported {
-            tracing::error!(cause = impairment.detail, "this node is unfit for tasks");
+        if let Some(unfitness) = &self.reported {
+            tracing::error!(cause = unfitness.detail, "this node is unfit for tasks");
         }
         true
     }
@@ -93,8 +93,8 @@ impl Fitness {
 
     /// Records that the machine is shutting down. A fault that is already reported stays, as it is more informative.
     pub(crate) fn shut_down(&mut self, now: WallTime) {
-        self.reported.get_or_insert_with(|| Impairment {
-            kind: ImpairmentKind::ShuttingDown,
+        self.reported.get_or_insert_with(|| Unfitness {
+            kind: UnfitnessKind::ShuttingDown,
             affects_volumes: false,
             blocks_store: false,
             since: now,
@@ -105,24 +105,24 @@ impl Fitness {
     fn is_shutting_down(&self) -> bool {
         self.reported
             .as_ref()
-            .is_some_and(|impairment| !impairment.kind.is_fault())
+            .is_some_and(|unfitness| !unfitness.kind.is_fault())
     }
 }
 
-/// Returns the impairment that a node reports.
-pub fn impairment(store: &Store, node: NodeId) -> Option<&Impairment> {
-    store.node_status(node)?.impairment.as_ref()
+/// Returns the unfitness that a node reports.
+pub fn unfitness(store: &Store, node: NodeId) -> Option<&Unfitness> {
+    store.node_status(node)?.unfitness.as_ref()
 }
 
-/// Returns the impairment of a node, unless that is only its shutdown.
-pub fn fault(store: &Store, node: NodeId) -> Option<&Impairment> {
-    impairment(store, node).filter(|impairment| impairment.kind.is_fault())
+/// Returns the unfitness of a node, unless that is only its shutdown.
+pub fn fault(store: &Store, node: NodeId) -> Option<&Unfitness> {
+    unfitness(store, node).filter(|unfitness| unfitness.kind.is_fault())
 }
 
 /// Returns false if a node reports that its disk fails to store anything. It then responds as a voter, but grants no
 /// lease and acknowledges no write.
 pub fn can_vote(store: &Store, node: NodeId) -> bool {
-    !impairment(store, node).is_some_and(|impairment| impairment.blocks_store)
+    !unfitness(store, node).is_some_and(|unfitness| unfitness.blocks_store)
 }
 
 /// Returns whether the voters that respond are a majority only with those whose disks have failed.
@@ -158,8 +158,8 @@ pub fn is_movable(spec: &ServiceSpec, class: DataClass) -> bool {
 mod tests {
     use super::*;
 
-    fn failure(kind: ImpairmentKind, at: u64) -> Impairment {
-        Impairment {
+    fn failure(kind: UnfitnessKind, at: u64) -> Unfitness {
+        Unfitness {
             kind,
             affects_volumes: true,
             blocks_store: false,
@@ -173,8 +173,8 @@ mod tests {
         let mut fitness = Fitness::default();
         let mut verdicts = String::new();
         for check in checks.chars() {
-            fitness.observe((check == 'x').then(|| failure(ImpairmentKind::DiskFailed, 1)));
-            verdicts.push(if fitness.impairment().is_some() {
+            fitness.observe((check == 'x').then(|| failure(UnfitnessKind::DiskFailed, 1)));
+            verdicts.push(if fitness.unfitness().is_some() {
                 'U'
             } else {
                 '.'
@@ -190,23 +190,23 @@ mod tests {
     }
 
     #[test]
-    fn an_impairment_dates_from_the_first_check_that_found_it() {
+    fn an_unfitness_dates_from_the_first_check_that_found_it() {
         let mut fitness = Fitness::default();
         fitness.observe(None);
         for at in 1..=5 {
-            let has_changed = fitness.observe(Some(failure(ImpairmentKind::DiskFull, at)));
+            let has_changed = fitness.observe(Some(failure(UnfitnessKind::DiskFull, at)));
             assert_eq!(has_changed, at == 4);
         }
-        assert_eq!(fitness.impairment().unwrap().since, WallTime(1));
+        assert_eq!(fitness.unfitness().unwrap().since, WallTime(1));
 
         // Volumes could be written until the disk failed.
-        assert!(fitness.observe(Some(failure(ImpairmentKind::DiskFailed, 6))));
-        assert_eq!(fitness.impairment().unwrap().since, WallTime(6));
+        assert!(fitness.observe(Some(failure(UnfitnessKind::DiskFailed, 6))));
+        assert_eq!(fitness.unfitness().unwrap().since, WallTime(6));
     }
 
     #[test]
     fn a_disk_that_is_full_at_the_start_counts_at_once() {
-        assert!(Fitness::default().observe(Some(failure(ImpairmentKind::DiskFull, 1))));
+        assert!(Fitness::default().observe(Some(failure(UnfitnessKind::DiskFull, 1))));
     }
 
     #[test]

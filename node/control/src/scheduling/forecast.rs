@@ -364,11 +364,11 @@ impl<'a> Loss<'a> {
         let mut fates = Vec::new();
         for (&name, &task) in service.tasks {
             // The lost task may itself be provisional. The rules then apply to the task that it replaced.
-            let stand_in = store
-                .stand_ins(service.id, name)
+            let provisional = store
+                .provisional_in_slot(service.id, name)
                 .iter()
-                .find(|stand_in| stand_in.id == task);
-            let replaced = stand_in.map_or(task, |stand_in| stand_in.task.replaces);
+                .find(|provisional| provisional.id == task);
+            let replaced = provisional.map_or(task, |provisional| provisional.task.replaces);
             if let Some(original) = Original::find(store, service.id, name, replaced) {
                 // A minority starts only one replica of a service, so the first task handled here counts as that one.
                 let is_served = is_reached || !fates.is_empty();

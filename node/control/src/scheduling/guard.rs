@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use shoal_protocol::value::{UpdateState, Verdict};
 use shoal_protocol::{Level, ServiceId, TaskId};
 
-use crate::network::http::declared::{front_doors, routes_of};
+use crate::network::http::declared::{ingress_nodes, routes_of};
 use crate::state::store::Store;
 
 /// The verdict on each task that has one.
@@ -18,7 +18,7 @@ pub fn verdicts(service: ServiceId, store: &Store) -> Option<Verdicts> {
         return None;
     }
 
-    let ingress_nodes = front_doors(store);
+    let ingress_nodes = ingress_nodes(store);
     if ingress_nodes.is_empty() {
         return None;
     }

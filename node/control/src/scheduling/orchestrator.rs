@@ -16,7 +16,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_protocol::record::SlotName;
-use shoal_protocol::spec::schedule::{FRONT_DOORS_VARIABLE, TIME_VARIABLE};
+use shoal_protocol::spec::schedule::{INGRESS_NODES_VARIABLE, TIME_VARIABLE};
 use shoal_protocol::spec::templates::TaskContext;
 use shoal_protocol::spec::{
     ModeKind, PortConfig, RestartCondition, ServiceSpec, SpecError, TaskTemplate, validate,
@@ -130,17 +130,17 @@ impl Desired {
         };
 
         Ok(match &object.runs {
-            Some(runs) => desired.of_run(runs.last, &object.front_doors),
+            Some(runs) => desired.of_run(runs.last, &object.ingress_nodes),
             None => desired,
         })
     }
 
     /// Returns the desired state of a scheduled job, whose tasks belong to its last run and not to its last change.
-    fn of_run(mut self, run: Option<Run>, front_doors: &[std::net::IpAddr]) -> Self {
+    fn of_run(mut self, run: Option<Run>, ingress_nodes: &[std::net::IpAddr]) -> Self {
         let template = &mut self.spec.task_template;
-        if !front_doors.is_empty() {
-            let addresses: Vec<String> = front_doors.iter().map(ToString::to_string).collect();
-            let variable = format!("{FRONT_DOORS_VARIABLE}={}", addresses.join(" "));
+        if !ingress_nodes.is_empty() {
+            let addresses: Vec<String> = ingress_nodes.iter().map(ToString::to_string).collect();
+            let variable = format!("{INGRESS_NODES_VARIABLE}={}", addresses.join(" "));
             template.container_spec.env.push(variable);
         }
         if let Some(run) = run {

@@ -16,7 +16,7 @@ use self::outcome::Outcome;
 use crate::state::store::Store;
 use crate::status::findings::Findings;
 
-pub(crate) mod front_doors;
+pub(crate) mod ingress_nodes;
 mod outcome;
 
 /// Upper bound on a backward jump of the clock that a schedule waits out. After a larger one it continues from the new

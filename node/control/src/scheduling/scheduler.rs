@@ -14,7 +14,7 @@ use shoal_protocol::spec::{
     PublishedPort, Reservations, SpreadKey, TaskTemplate, generic,
 };
 use shoal_protocol::token::Role;
-use shoal_protocol::value::{ImpairmentKind, NodeStatus};
+use shoal_protocol::value::{NodeStatus, UnfitnessKind};
 use shoal_protocol::{Level, NodeId, ServiceId, Time, WallTime};
 
 mod filter;
@@ -59,7 +59,7 @@ pub struct Node {
     /// The current time by the node's clock, with which it dates its reports.
     pub clock: Option<WallTime>,
     /// Set if the node reports that it cannot work, so that it gets no new tasks and its stateless ones move.
-    pub unfit: Option<ImpairmentKind>,
+    pub unfit: Option<UnfitnessKind>,
     /// True if the node is used although it reports a fault, because most nodes do. It ranks last.
     pub is_last_resort: bool,
     /// Time at which the node became a member of the cluster.
@@ -125,7 +125,7 @@ impl Node {
                 || Level::from_version(&status.version) >= Some(Level::JOURNALD),
             volumes: status.volumes.clone(),
             nonempty_image_volumes: status.nonempty_image_volumes.clone(),
-            unfit: status.impairment.as_ref().map(|impairment| impairment.kind),
+            unfit: status.unfitness.as_ref().map(|unfitness| unfitness.kind),
             ..node
         }
     }
@@ -426,9 +426,9 @@ impl<'a> Request<'a> {
         }
     }
 
-    /// Returns whether the task may run on a node with this impairment. A job may be what frees a full disk.
-    pub fn tolerates(&self, impairment: ImpairmentKind) -> bool {
-        self.is_job && impairment == ImpairmentKind::DiskFull
+    /// Returns whether the task may run on a node that is unfit in this way. A job may be what frees a full disk.
+    pub fn tolerates(&self, unfitness: UnfitnessKind) -> bool {
+        self.is_job && unfitness == UnfitnessKind::DiskFull
     }
 
     /// Returns whether the node satisfies the service's constraints and platforms, regardless of its health,

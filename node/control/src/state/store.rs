@@ -35,7 +35,7 @@ mod tls;
 mod tombstones;
 
 pub use acceptance::{RecordError, authorize, check};
-pub use provisional::{StandIn, StandIns};
+pub use provisional::{ProvisionalEntry, ProvisionalSlots};
 pub(crate) use sync::SUMMARIES_MAX;
 pub use tombstones::Tombstones;
 
@@ -373,10 +373,10 @@ impl Store {
             self.reindex_statuses(node);
         }
         if let Key::Slot(service, name) = key {
-            self.show_stand_ins(service, name);
+            self.show_provisional_tasks(service, name);
         }
         if let Some(node) = key.provisional_of() {
-            self.reindex_stand_ins(node);
+            self.reindex_provisional_tasks(node);
         }
         if key == Key::Lineage {
             self.lineage = self.lineage().map_or(0, |lineage| lineage.id);
@@ -398,7 +398,7 @@ impl Store {
     fn reindex_statuses(&mut self, node: NodeId) {
         self.update_digests(Key::NodeStatus(node));
         self.update_digests(Key::Demand(node));
-        self.reindex_stand_ins(node);
+        self.reindex_provisional_tasks(node);
 
         let first = Key::Other {
             tag: STATUS_TAGS,
@@ -501,7 +501,7 @@ impl Store {
             self.quarantined.remove(key);
             self.dirty.insert(*key);
             if let Some(node) = key.provisional_of() {
-                self.reindex_stand_ins(node);
+                self.reindex_provisional_tasks(node);
             }
         }
         dropped

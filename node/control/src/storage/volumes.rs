@@ -154,7 +154,7 @@ fn copied_at(store: &Store, node: NodeId, records: &[&VolumeRecord]) -> Option<(
     let mut taken = first.taken;
     for record in records {
         let copy = copy_on(store, node, record)?;
-        if copy.round != first.round {
+        if copy.cycle != first.cycle {
             return None;
         }
         taken = taken.min(copy.taken);

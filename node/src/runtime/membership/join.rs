@@ -12,7 +12,7 @@ use shoal_protocol::spec::Availability;
 use shoal_protocol::token::JoinToken;
 use tokio::sync::{mpsc, oneshot};
 
-use super::founding::{Found, Peer, Search};
+use super::bootstrap::{Found, Peer, Search};
 use super::{InitialState, StoredState, departure, failed, wall_clock};
 use crate::config::credentials::{self, CredentialError};
 use crate::runtime::Daemon;

@@ -288,7 +288,7 @@ impl SourceClient for Link {
         self.0.deliver_response(found.is_ok())
     }
 
-    async fn round(&self, _: NodeId, _: TarStream) -> Result<TarStream, VolumeError> {
+    async fn cycle(&self, _: NodeId, _: TarStream) -> Result<TarStream, VolumeError> {
         Err(VolumeError::Unknown)
     }
 

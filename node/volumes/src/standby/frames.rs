@@ -67,9 +67,10 @@ pub(super) enum Message {
     End {
         bytes: u64,
     },
-    /// If the cycle fails, the standby may keep the segments so far and ask for the changes since this `round`.
+    /// If the cycle fails, the standby may keep the segments so far and ask for the changes since this `cycle`.
     Checkpoint {
-        round: u64,
+        #[serde(rename = "round")]
+        cycle: u64,
         /// The total length of all files. Segments beyond that are not worth keeping.
         bytes: u64,
     },
@@ -89,7 +90,8 @@ pub(super) struct Wanted {
     pub(super) name: String,
     pub(super) identity: Identity,
     /// The cycle or the checkpoint that the standby has, if any.
-    pub(super) round: Option<u64>,
+    #[serde(rename = "round")]
+    pub(super) cycle: Option<u64>,
     /// The sequence number of its copy's cycle; 0 if the copy is of an earlier generation.
     pub(super) sequence: u64,
 }
@@ -98,7 +100,8 @@ pub(super) struct Wanted {
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Commit {
     pub(super) sequence: u64,
-    pub(super) round: u64,
+    #[serde(rename = "round")]
+    pub(super) cycle: u64,
     /// Time from the request to that point, so that the standby needs no clock but its own.
     pub(super) taken_after: Duration,
     pub(super) pause: Duration,

@@ -100,7 +100,7 @@ impl Reader {
         let mut copies = by_name.values().filter_map(|directories| directories.copy);
         let committed = copies
             .clone()
-            .filter_map(|data| Some(marker::read(data).ok()?.copy?.round))
+            .filter_map(|data| Some(marker::read(data).ok()?.copy?.cycle))
             .collect();
         let mut inventory = Inventory {
             needs_room: copies.any(space::is_short),

@@ -103,8 +103,8 @@ pub(super) fn commit(data: &Path, marker: Marker) -> io::Result<()> {
     marker::write(data, marker)?;
 
     if fs::exists(incoming.join(REBASED)).context("commit", &incoming)? {
-        for (_, round) in numbered(&journal)? {
-            remove(&round)?;
+        for (_, cycle) in numbered(&journal)? {
+            remove(&cycle)?;
         }
         remove(&home.join(DAMAGE))?;
         sync_directory(&journal)?;
@@ -126,7 +126,7 @@ pub(super) fn recover(data: &Path, committed: &BTreeSet<u64>) -> io::Result<()> 
     };
 
     if let Some(copy) = marker.copy
-        && committed.contains(&copy.round)
+        && committed.contains(&copy.cycle)
     {
         commit(data, marker)?;
         tracing::debug!(copy = %data.display(), "completed the interrupted commit of a replication cycle");
@@ -142,8 +142,8 @@ pub(super) fn is_applied(data: &Path) -> io::Result<bool> {
 /// Returns the reason why a copy differs from what its primary sent, or cannot be updated to match it.
 pub(super) fn damage(data: &Path) -> io::Result<Option<String>> {
     let home = home(data)?;
-    if let Some((_, next_round)) = numbered(&home.join(JOURNAL))?.pop_first()
-        && let Some(reason) = read_damage(&next_round)?
+    if let Some((_, next_cycle)) = numbered(&home.join(JOURNAL))?.pop_first()
+        && let Some(reason) = read_damage(&next_cycle)?
     {
         return Ok(Some(reason));
     }
@@ -177,20 +177,20 @@ pub(super) fn apply(
     data: &Path,
     unpack: fn(&mut dyn Read, &Path) -> io::Result<()>,
 ) -> io::Result<()> {
-    for (_, round) in numbered(&home(data)?.join(JOURNAL))? {
-        for (_, segment) in numbered(&round)? {
+    for (_, cycle) in numbered(&home(data)?.join(JOURNAL))? {
+        for (_, segment) in numbered(&cycle)? {
             if let Err(error) = unpack(&mut File::open(&segment).context("open", &segment)?, data) {
                 // If this write fails too, the age of the copy still shows that the cycle is missing.
-                let _ = fs::write(round.join(DAMAGE), error.to_string());
+                let _ = fs::write(cycle.join(DAMAGE), error.to_string());
                 return Err(error);
             }
             sync_file_system(data)?;
 
             // A segment can be applied twice, but not once the next one has been started.
             remove(&segment)?;
-            sync_directory(&round)?;
+            sync_directory(&cycle)?;
         }
-        remove(&round)?;
+        remove(&cycle)?;
     }
     Ok(())
 }

@@ -69,7 +69,7 @@ struct Reception {
 impl Standby {
     /// Receives and commits one cycle, and returns the samples with which it can be verified. `kept` holds the progress
     /// of earlier failed cycles and, after a failure, the progress of this one.
-    pub(super) async fn receive_round(
+    pub(super) async fn receive_cycle(
         self: &Arc<Self>,
         job: &Replication,
         kept: &mut Option<Progress>,
@@ -87,7 +87,7 @@ impl Standby {
             tracing::info!(volumes = ?job.volumes.keys(), "comparing damaged standby copies with their volumes");
             Err(VolumeError::Unknown)
         } else {
-            self.request_round(job, &progress.targets, Vec::new(), stop)
+            self.request_cycle(job, &progress.targets, Vec::new(), stop)
                 .await
         };
 
@@ -99,7 +99,7 @@ impl Standby {
             let snapshots = self.rebase(&mut progress, stop).await?;
             requested = wall_now();
             response = self
-                .request_round(job, &progress.targets, snapshots, stop)
+                .request_cycle(job, &progress.targets, snapshots, stop)
                 .await;
         }
 
@@ -163,7 +163,7 @@ impl Standby {
             // The primary must not remember damaged or outdated files under the number of the copy's last cycle.
             let is_applied = journal::is_applied(&data)?;
             if target.is_damaged || !is_applied {
-                target.wanted.round = None;
+                target.wanted.cycle = None;
             }
             progress.is_resumable &= is_applied;
             journal::rebase(&data)?;
@@ -175,7 +175,7 @@ impl Standby {
         Ok(snapshots)
     }
 
-    async fn request_round(
+    async fn request_cycle(
         self: &Arc<Self>,
         job: &Replication,
         targets: &[Target],
@@ -196,9 +196,9 @@ impl Standby {
         });
 
         if job.primary == self.moves.me {
-            return self.send_round(job.primary, request).await;
+            return self.send_cycle(job.primary, request).await;
         }
-        let response = stop.run_until_cancelled(self.moves.sources.round(job.primary, request));
+        let response = stop.run_until_cancelled(self.moves.sources.cycle(job.primary, request));
         response.await.ok_or_else(stopped)?
     }
 }
@@ -213,7 +213,7 @@ impl Target {
         let wanted = Wanted {
             name: name.to_owned(),
             identity,
-            round: None,
+            cycle: None,
             sequence: 0,
         };
         let mut target = Self {
@@ -234,7 +234,7 @@ impl Target {
                  discard the copy"
             )));
         }
-        target.wanted.round = Some(copy.round);
+        target.wanted.cycle = Some(copy.cycle);
         if copy.identity == identity {
             target.wanted.sequence = marker.sequence;
         }
@@ -275,7 +275,7 @@ impl Progress {
     }
 
     /// Returns the state from which the next cycle could resume, if that is worth keeping for files of this total size.
-    fn checkpoint(&self, round: u64, bytes: u64) -> Option<Self> {
+    fn checkpoint(&self, cycle: u64, bytes: u64) -> Option<Self> {
         let is_small = self.growth <= bytes.saturating_mul(2).max(KEPT_BYTES_MIN)
             && self
                 .targets
@@ -287,7 +287,7 @@ impl Progress {
 
         let mut checkpoint = self.clone();
         for target in &mut checkpoint.targets {
-            target.wanted.round = Some(round);
+            target.wanted.cycle = Some(cycle);
         }
         Some(checkpoint)
     }
@@ -321,8 +321,8 @@ impl Reception {
             match frames.message()? {
                 Message::Size { bytes } => self.check_disk_space(bytes)?,
                 Message::Begin { volume } => self.receive_segment(volume, &mut frames)?,
-                Message::Checkpoint { round, bytes } => {
-                    self.checkpoint = self.progress.checkpoint(round, bytes)
+                Message::Checkpoint { cycle, bytes } => {
+                    self.checkpoint = self.progress.checkpoint(cycle, bytes)
                 }
                 Message::Sample { volume } => self.receive_sample(volume, &mut frames)?,
                 Message::Commit(commit) => return Ok(commit),
@@ -412,7 +412,7 @@ impl Reception {
     fn marker(&self, target: &Target, commit: &Commit) -> Marker {
         let copy = StandbyCopy {
             identity: target.wanted.identity,
-            round: commit.round,
+            cycle: commit.cycle,
             taken: (self.requested + commit.taken_after).min(wall_now()),
             pause_ms: u64::try_from(commit.pause.as_millis()).unwrap_or(u64::MAX),
             sent_bytes: target.sent_bytes,

@@ -145,11 +145,11 @@ impl Standby {
         state.has_run = true;
 
         if state.parts.is_empty() {
-            let (received, result) = self.run_round(job, &mut state.joint, stop).await?;
+            let (received, result) = self.run_cycle(job, &mut state.joint, stop).await?;
             let has_succeeded = result.is_ok();
             if has_succeeded || is_first || job.parts.len() < 2 || is_unreachable(&result) {
                 if has_succeeded || !is_first {
-                    self.record_round(job, result).await;
+                    self.record_cycle(job, result).await;
                 }
                 return Some(Outcome {
                     received,
@@ -172,11 +172,11 @@ impl Standby {
         let mut stays_split = false;
         for (names, progress) in job.parts.iter().zip(&mut state.parts) {
             let part = job.only(names);
-            let (received, result) = self.run_round(&part, progress, stop).await?;
+            let (received, result) = self.run_cycle(&part, progress, stop).await?;
             outcome.received = outcome.received.and(received);
             outcome.has_succeeded |= result.is_ok();
             stays_split |= result.is_err() && !is_unreachable(&result);
-            self.record_round(&part, result).await;
+            self.record_cycle(&part, result).await;
         }
 
         if !stays_split {
@@ -186,13 +186,13 @@ impl Standby {
     }
 
     /// Fetches, applies and verifies one cycle. Returns whether it was received, and the result of all three steps.
-    async fn run_round(
+    async fn run_cycle(
         self: &Arc<Self>,
         job: &Replication,
         progress: &mut Option<Progress>,
         stop: &CancellationToken,
     ) -> Option<(Result<(), String>, Result<(), VolumeError>)> {
-        let received = self.receive_round(job, progress, stop).await;
+        let received = self.receive_cycle(job, progress, stop).await;
         if stop.is_cancelled() {
             return None;
         }
@@ -207,7 +207,7 @@ impl Standby {
     }
 
     /// Records the result of a cycle for the next report, and whether the disk was too small for it.
-    async fn record_round(&self, job: &Replication, result: Result<(), VolumeError>) {
+    async fn record_cycle(&self, job: &Replication, result: Result<(), VolumeError>) {
         for name in job.volumes.keys() {
             if result.is_ok() {
                 self.findings.lock().oversized.remove(name);

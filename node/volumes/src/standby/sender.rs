@@ -11,14 +11,14 @@ use shoal_protocol::spec::standby::StandbyPolicy;
 use tokio::runtime::Handle;
 use tokio::sync::OwnedMutexGuard;
 
-use self::round::Round;
+use self::cycle::Cycle;
 use super::Standby;
 use super::frames::{self, FrameReader, Message, Wanted, malformed};
 use crate::delta::{ChangeLog, ChangeLogs, Cursor, Position, Shadows, Snapshot};
 use crate::error::VolumeError;
 use crate::{blocking, marker, space};
 
-mod round;
+mod cycle;
 
 /// Maximum number of versions that are kept for a volume.
 const VERSIONS_MAX: usize = 3;
@@ -81,20 +81,20 @@ impl History {
 
 impl Source {
     /// Remembers what was sent so far under the number by which the standby will refer to it.
-    fn remember(&mut self, round: u64) {
+    fn remember(&mut self, cycle: u64) {
         let versions = &mut self.history.versions;
         if versions.len() >= VERSIONS_MAX {
             // Keep the first one, as it is the base of the standby's last request.
             versions.remove(1);
         }
-        versions.push((round, self.sent.clone()));
+        versions.push((cycle, self.sent.clone()));
     }
 }
 
 impl Standby {
     /// Responds to a standby's request for a cycle. Fails with [`VolumeError::Unknown`] if this node does not know what
     /// the standby has; the standby then asks again with snapshots.
-    pub async fn send_round(
+    pub async fn send_cycle(
         self: &Arc<Self>,
         standby: NodeId,
         request: TarStream,
@@ -135,7 +135,7 @@ impl Standby {
         })
         .await?;
 
-        let round = Round {
+        let cycle = Cycle {
             node: self.clone(),
             runtime: Handle::current(),
             standby,
@@ -146,9 +146,9 @@ impl Standby {
         };
         Ok(frames::stream(policy.max_rate, move |out| {
             if has_snapshots {
-                round.send_size(out)?;
+                cycle.send_size(out)?;
             }
-            round.run(out)
+            cycle.run(out)
         }))
     }
 
@@ -243,7 +243,7 @@ impl Standby {
 fn find_versions(mut sources: Vec<Source>) -> io::Result<Vec<Source>> {
     for source in &mut sources {
         let versions = &mut source.history.versions;
-        versions.retain(|(round, _)| Some(*round) == source.wanted.round);
+        versions.retain(|(cycle, _)| Some(*cycle) == source.wanted.cycle);
         let (_, version) = versions.first().ok_or(VolumeError::Unknown)?;
         source.sent = version.clone();
     }
@@ -264,8 +264,8 @@ fn read_snapshots(
         let (snapshot, _) =
             frames.segment(|segment| Snapshot::decode(zstd::Decoder::new(segment)?))?;
         source.sent.snapshot = Arc::new(snapshot);
-        if let Some(round) = source.wanted.round {
-            source.remember(round);
+        if let Some(cycle) = source.wanted.cycle {
+            source.remember(cycle);
         }
     }
     Ok(sources)

@@ -40,12 +40,12 @@ struct Link(Option<Arc<Standby>>, usize);
 
 #[async_trait]
 impl SourceClient for Link {
-    async fn round(&self, _: NodeId, request: TarStream) -> Result<TarStream, VolumeError> {
+    async fn cycle(&self, _: NodeId, request: TarStream) -> Result<TarStream, VolumeError> {
         let frames: Vec<_> = self
             .0
             .as_ref()
             .unwrap()
-            .send_round(STANDBY, request)
+            .send_cycle(STANDBY, request)
             .await?
             .try_collect()
             .await?;
@@ -126,7 +126,7 @@ impl Disks {
             marker::write(&data, Marker::of_volume(IDENTITY)).unwrap();
         }
         disks.write("1");
-        disks.round(usize::MAX).await.unwrap();
+        disks.cycle(usize::MAX).await.unwrap();
         disks
     }
 
@@ -176,7 +176,7 @@ impl Disks {
             .for_each(|name| fs::write(self.data(PRIMARY, name).join("file"), text).unwrap());
     }
 
-    async fn round(&self, frames: usize) -> Result<(), VolumeError> {
+    async fn cycle(&self, frames: usize) -> Result<(), VolumeError> {
         let standby = self
             .start(
                 STANDBY,
@@ -184,7 +184,7 @@ impl Disks {
             )
             .await;
         standby
-            .receive_round(&job(), &mut None, &CancellationToken::new())
+            .receive_cycle(&job(), &mut None, &CancellationToken::new())
             .await
             .map(drop)
     }
@@ -226,7 +226,7 @@ fn job() -> Replication {
 /// Receives, applies and verifies a round.
 async fn replicate(standby: &Arc<Standby>) -> Result<(), VolumeError> {
     let stop = CancellationToken::new();
-    let samples = standby.receive_round(&job(), &mut None, &stop).await?;
+    let samples = standby.receive_cycle(&job(), &mut None, &stop).await?;
     standby.apply_journals(&job()).await?;
     standby.verify(samples, &stop).await
 }
@@ -237,11 +237,11 @@ fn read(data: &Path) -> String {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_round_that_breaks_off_leaves_the_former_copy() {
+async fn a_cycle_that_breaks_off_leaves_the_former_copy() {
     let disks = Disks::with_copy().await;
     disks.write("2");
     let mut frames = 0;
-    while let Err(error) = disks.round(frames).await {
+    while let Err(error) = disks.cycle(frames).await {
         assert!(error.to_string().contains("lost the connection"), "{error}");
         assert_eq!(disks.copies().await, ["1", "1"], "after {frames} frames");
         frames += 1;
@@ -258,7 +258,7 @@ async fn an_interrupted_commit_takes_all_copies_or_none() {
         let copies = NAMES.map(|name| disks.data(STANDBY, &copy_name(name)));
         let before = marker::read(&copies[0]).unwrap();
         disks.write("2");
-        disks.round(usize::MAX).await.unwrap();
+        disks.cycle(usize::MAX).await.unwrap();
         for data in &copies {
             fs::rename(
                 data.with_file_name("journal").join("0"),
@@ -283,7 +283,7 @@ async fn only_changes_travel_after_restarts_and_a_segment_can_be_repeated() {
     for limits in [1 << 20..2 << 20, 16 << 10..20 << 10] {
         large[500_000] ^= 1;
         fs::write(disks.data(PRIMARY, "db").join("large"), &large).unwrap();
-        disks.round(usize::MAX).await.unwrap();
+        disks.cycle(usize::MAX).await.unwrap();
         let sent = marker::read(&copy).unwrap().copy.unwrap().sent_bytes;
         assert!(limits.contains(&sent), "{sent} bytes");
         let segment = fs::read(copy.with_file_name("journal").join("0/0")).unwrap();
@@ -308,7 +308,7 @@ async fn another_or_an_older_volume_does_not_overwrite_the_copy() {
         (Marker::of_volume(IDENTITY), "is older than its copy"),
     ] {
         marker::write(&disks.data(PRIMARY, "db"), marker).unwrap();
-        let error = disks.round(usize::MAX).await.unwrap_err();
+        let error = disks.cycle(usize::MAX).await.unwrap_err();
         assert!(error.to_string().contains(want), "{error}");
         assert_eq!(disks.copies().await, ["1", "1"]);
     }
@@ -323,7 +323,7 @@ async fn an_unreadable_marker_holds_up_only_its_own_volume() {
         .with_file_name("shoal-identity.json");
     fs::remove_file(&marker).unwrap();
     fs::create_dir(&marker).unwrap();
-    let error = disks.round(usize::MAX).await.unwrap_err();
+    let error = disks.cycle(usize::MAX).await.unwrap_err();
     assert!(
         error
             .to_string()
@@ -347,13 +347,13 @@ async fn an_unreadable_marker_holds_up_only_its_own_volume() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn only_the_standby_gets_a_round() {
+async fn only_the_standby_gets_a_cycle() {
     let disks = Disks::with_copy().await;
     let primary = disks.start(PRIMARY, Link(None, 0)).await;
     let volumes = vec![frames::Wanted {
         name: "db".to_owned(),
         identity: IDENTITY,
-        round: None,
+        cycle: None,
         sequence: 0,
     }];
     let request = frames::Message::Request {
@@ -367,7 +367,7 @@ async fn only_the_standby_gets_a_round() {
         (request, "a different primary or standby"),
         (endless, "malformed"),
     ] {
-        let error = primary.send_round(NodeId(3), request).await.err().unwrap();
+        let error = primary.send_cycle(NodeId(3), request).await.err().unwrap();
         assert!(error.to_string().contains(want), "{error}");
     }
 }
@@ -453,7 +453,7 @@ async fn a_volume_that_was_set_aside_changes_places_with_the_data() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_failed_round_keeps_the_passes_that_it_has_completed() {
+async fn a_failed_cycle_keeps_the_passes_that_it_has_completed() {
     let disks = Disks::with_copy().await;
     assert_eq!(disks.copies().await, ["1", "1"]);
     let primary = disks.start(PRIMARY, Link(None, 0)).await;
@@ -470,7 +470,7 @@ async fn a_failed_round_keeps_the_passes_that_it_has_completed() {
             .start(STANDBY, Link(Some(primary.clone()), frames))
             .await;
         standby
-            .receive_round(&job(), &mut kept, &stop)
+            .receive_cycle(&job(), &mut kept, &stop)
             .await
             .unwrap_err();
     }
@@ -480,7 +480,7 @@ async fn a_failed_round_keeps_the_passes_that_it_has_completed() {
     disks.write("2");
     let standby = disks.start(STANDBY, Link(Some(primary), usize::MAX)).await;
     standby
-        .receive_round(&job(), &mut kept, &stop)
+        .receive_cycle(&job(), &mut kept, &stop)
         .await
         .unwrap();
     assert_eq!(
@@ -512,7 +512,7 @@ async fn a_copy_that_its_disk_has_changed_is_not_promoted_until_it_is_repaired()
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_round_that_cannot_be_applied_does_not_make_the_copy_fresh() {
+async fn a_cycle_that_cannot_be_applied_does_not_make_the_copy_fresh() {
     let disks = Disks::with_copy().await;
     let standby = disks.running().await;
     let taken = async || {
@@ -524,7 +524,7 @@ async fn a_round_that_cannot_be_applied_does_not_make_the_copy_fresh() {
 
     disks.write("2");
     standby
-        .receive_round(&job(), &mut None, &CancellationToken::new())
+        .receive_cycle(&job(), &mut None, &CancellationToken::new())
         .await
         .unwrap();
     let journal = disks

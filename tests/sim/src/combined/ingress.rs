@@ -1,5 +1,5 @@
 //! The HTTP proxy of each node: sends probes and visitors by the node's routing table, and reports the verdicts of the
-//! real [`Judge`]. It stands in for the I/O in `node/proxy/src/trial.rs`.
+//! real [`Judge`]. It stands in for the I/O in `node/proxy/src/canary.rs`.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -25,8 +25,8 @@ pub(super) struct Ingress(BTreeMap<(usize, u64), Proxy>);
 
 #[derive(Default)]
 struct Proxy {
-    /// The judge of each new task, and the start of its trial.
-    trials: BTreeMap<TaskId, (Judge, Time)>,
+    /// The judge of each new task, and the start of its check.
+    canaries: BTreeMap<TaskId, (Judge, Time)>,
     is_site_failing: bool,
 }
 
@@ -63,12 +63,12 @@ impl Proxy {
             .iter()
             .partition(|backend| backend.rollout.scrutiny == Scrutiny::None);
         old.retain(|backend| !backend.is_suspect);
-        self.trials
+        self.canaries
             .retain(|task, _| new.iter().any(|backend| backend.task == *task));
 
         for backend in new {
             let (judge, started) = self
-                .trials
+                .canaries
                 .entry(backend.task)
                 .or_insert((Judge::new(self.is_site_failing), now));
             if backend.is_suspect || matches!(judge.verdict(), Some(judge::Verdict::Failed(_))) {
@@ -93,7 +93,7 @@ impl Proxy {
 
     fn publish(&self, sim: &mut Sim, index: usize) {
         let before = std::mem::take(&mut sim.hosts[index].verdicts);
-        for (&task, (judge, _)) in &self.trials {
+        for (&task, (judge, _)) in &self.canaries {
             let (verdict, situation) = match judge.verdict().cloned() {
                 Some(judge::Verdict::Passed) => (Verdict::Passed, Situation::CanaryPassed),
                 Some(judge::Verdict::Waiting(cause)) => {

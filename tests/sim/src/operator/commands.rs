@@ -121,7 +121,7 @@ pub(super) fn is_drawn(write: &Write) -> bool {
         // These start tasks of jobs, which are placed like all others, or move tasks that mount no volume.
         Write::AdvanceSchedule { .. }
         | Write::RunJob { .. }
-        | Write::RunForFrontDoors { .. }
+        | Write::RunForIngressNodes { .. }
         | Write::Rebalance { .. } => false,
         // These touch no task and no volume.
         Write::ResealCredentials { .. }

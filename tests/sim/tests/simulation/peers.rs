@@ -290,7 +290,7 @@ fn a_forged_provisional_task_does_not_count() {
     for _ in 0..80 {
         sim.run_for(Duration::from_millis(250));
         let store = sim.hosts()[1].control().unwrap().store();
-        assert_eq!(store.reported_stand_ins().count(), 1);
+        assert_eq!(store.reported_provisional_tasks().count(), 1);
         let tasks = &store.slot(ServiceId(2), slot).unwrap().tasks;
         assert!(tasks.iter().all(|other| other.id != task.id(forger)));
     }

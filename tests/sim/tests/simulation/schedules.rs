@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use shoal_control::core::Control;
 use shoal_protocol::lease::LeaseId;
-use shoal_protocol::spec::schedule::FRONT_DOORS_VARIABLE;
+use shoal_protocol::spec::schedule::INGRESS_NODES_VARIABLE;
 use shoal_protocol::value::{Runs, ServiceObject};
 use shoal_protocol::write::{CredentialsChange, Write, WriteError, Written};
 use shoal_protocol::{Level, ServiceId, TaskId, WallTime};
@@ -392,9 +392,9 @@ fn a_label_from_before_the_upgrade_is_only_a_label() {
 }
 
 #[test]
-fn a_job_follows_the_front_doors_and_never_gets_an_empty_set() {
+fn a_job_follows_the_ingress_nodes_and_never_gets_an_empty_set() {
     let mut trial = Trial::new(21);
-    let label = |trial: &mut Trial, at: usize, is_front_door: bool| {
+    let label = |trial: &mut Trial, at: usize, is_ingress_node: bool| {
         let id = trial.sim.hosts()[at].control().expect("it runs").me();
         let (_, object, spec) = trial
             .worker()
@@ -404,7 +404,7 @@ fn a_job_follows_the_front_doors_and_never_gets_an_empty_set() {
             .expect("it is a member");
         let version = object.index;
         let mut spec = json!(spec);
-        spec["Labels"] = json!({"shoal.public-address": format!("192.0.2.{at}"), "shoal.front-door": is_front_door.to_string()});
+        spec["Labels"] = json!({"shoal.public-address": format!("192.0.2.{at}"), "shoal.front-door": is_ingress_node.to_string()});
         trial
             .write(Write::UpdateNode {
                 id,
@@ -415,9 +415,9 @@ fn a_job_follows_the_front_doors_and_never_gets_an_empty_set() {
     };
     let settle = |trial: &mut Trial| {
         trial.advance(30);
-        format!("{} {:?}", trial.times().len(), trial.object().front_doors)
+        format!("{} {:?}", trial.times().len(), trial.object().ingress_nodes)
     };
-    let on_front_doors = |image| {
+    let on_ingress_nodes = |image| {
         let mut spec = job(image, "");
         spec["Labels"] = json!({"shoal.on": "front-doors"});
         spec
@@ -425,10 +425,12 @@ fn a_job_follows_the_front_doors_and_never_gets_an_empty_set() {
 
     label(&mut trial, 1, true);
     label(&mut trial, 2, true);
-    trial.deploy(&on_front_doors(Program::Job.image())).unwrap();
+    trial
+        .deploy(&on_ingress_nodes(Program::Job.image()))
+        .unwrap();
     assert_eq!(settle(&mut trial), "1 [192.0.2.1, 192.0.2.2]");
     let plans = Vec::from_iter(trial.sim.hosts().iter().flat_map(|host| host.plans()));
-    let variable = format!("{FRONT_DOORS_VARIABLE}=192.0.2.1 192.0.2.2");
+    let variable = format!("{INGRESS_NODES_VARIABLE}=192.0.2.1 192.0.2.2");
     assert!(plans.iter().any(|plan| plan.spec.env.contains(&variable)));
 
     trial.sim.crash_machine(2);
@@ -440,7 +442,7 @@ fn a_job_follows_the_front_doors_and_never_gets_an_empty_set() {
 
     // A changed job runs at once, and after a failure again 10 and 20 s later.
     trial
-        .deploy(&on_front_doors(Program::Crashing.image()))
+        .deploy(&on_ingress_nodes(Program::Crashing.image()))
         .unwrap();
     trial.advance(30);
     assert_eq!(settle(&mut trial), "6 [192.0.2.2]");
@@ -449,7 +451,7 @@ fn a_job_follows_the_front_doors_and_never_gets_an_empty_set() {
 
 #[test]
 fn a_job_follows_the_ingress_nodes_only_once_all_nodes_can_read_its_runs() {
-    for (level, has_runs) in [(Level::SCHEDULES, false), (Level::FRONT_DOORS, true)] {
+    for (level, has_runs) in [(Level::SCHEDULES, false), (Level::INGRESS_NODES, true)] {
         let mut sim = Sim::new(Options {
             level,
             ..Options::new(7, 3)

@@ -14,7 +14,7 @@ use crate::WAIT;
 
 #[test]
 #[ignore = "needs root"]
-fn socket_io_works_with_three_replicas_and_every_front_door_honours_the_cookie() -> Result<()> {
+fn socket_io_works_with_three_replicas_and_every_ingress_node_honours_the_cookie() -> Result<()> {
     on_three_nodes(|lab| {
         let flags = "--replicas 3 --label shoal.http.8000.sticky=cookie";
         let chat = Site::deploy(lab, "chat", "socketio", flags)?;
@@ -40,7 +40,7 @@ fn socket_io_works_with_three_replicas_and_every_front_door_honours_the_cookie()
 
 #[test]
 #[ignore = "needs root"]
-fn caddy_behind_the_front_door_adds_a_login() -> Result<()> {
+fn caddy_behind_the_ingress_node_adds_a_login() -> Result<()> {
     on_three_nodes(|lab| {
         let site = Site {
             lab,

@@ -108,7 +108,7 @@ fn the_health_path_fails_without_backends_and_not_without_a_quorum() -> Result<(
 
 /// Deploys a version that listens after `delay` seconds.
 fn deploy_shop(site: Site<'_>, replicas: usize, delay: u32, flags: &str) -> Result<Output> {
-    let program = include_str!("../../../front_door/app.py").replace('$', "$$");
+    let program = include_str!("../../../https/app.py").replace('$', "$$");
     let labels = json!({"shoal.http.8000": "shop.test", "shoal.http.8000.tls": "internal"});
     let mut web = manual::with_programs();
     web["entrypoint"] = json!([PYTHON, "-c", program, "http"]);
@@ -146,7 +146,7 @@ fn manage_daemons(lab: &Lab) -> Result<Vec<Running>> {
         name: "",
         node: 1,
     };
-    let script = repository().join("tests/front_door/service_manager.py");
+    let script = repository().join("tests/https/service_manager.py");
     let programs = &lab.config.bin_dir;
 
     let mut managers = Vec::new();

@@ -146,7 +146,7 @@ fn a_wildcard_from_a_secret_is_checked_at_deploy_and_replaced_by_editing_its_fil
 
 #[test]
 #[ignore = "needs root and pebble"]
-fn the_private_ca_outlives_the_clusters_keys_and_only_front_doors_keep_site_keys() -> Result<()> {
+fn the_private_ca_outlives_the_clusters_keys_and_only_ingress_nodes_keep_site_keys() -> Result<()> {
     with_pebble(1, json!({}), |ca| {
         let site = ca.site;
         ca.deploy(",tls=internal")?;

@@ -76,7 +76,7 @@ impl<'a> Pebble<'a> {
         ]);
         let mut faults = site.command("/usr/bin/python3", "");
         faults
-            .arg(repository().join("tests/front_door/acme_faults.py"))
+            .arg(repository().join("tests/https/acme_faults.py"))
             .arg(ADDRESS);
         faults.stderr(fs::File::create(site.file("requests.log"))?);
         let pebble = Self {

@@ -39,7 +39,7 @@ impl<'a> Project<'a> {
         fs::create_dir(&directory)?;
         fs::write(
             directory.join("shop.py"),
-            include_str!("../../../front_door/shop.py"),
+            include_str!("../../../https/shop.py"),
         )?;
 
         let mut web = with_programs();

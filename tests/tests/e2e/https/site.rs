@@ -24,7 +24,7 @@ pub(super) struct Site<'a> {
 }
 
 impl<'a> Site<'a> {
-    /// Runs `tests/front_door/app.py` with this machine's Python, and waits until all nodes have its certificate.
+    /// Runs `tests/ingress_node/app.py` with this machine's Python, and waits until all nodes have its certificate.
     pub(super) fn deploy(lab: &'a Lab, name: &'a str, kind: &str, flags: &str) -> Result<Self> {
         let mut line = format!(
             "--name {name} --http {name}.test:8000,tls=internal --entrypoint {PYTHON} {flags}"
@@ -35,12 +35,7 @@ impl<'a> Site<'a> {
         {
             line += &format!(" --mount type=bind,source={path},target={path},readonly");
         }
-        let program = [
-            IMAGE,
-            "-c",
-            include_str!("../../../front_door/app.py"),
-            kind,
-        ];
+        let program = [IMAGE, "-c", include_str!("../../../https/app.py"), kind];
         lab.node(1).shoal().ok(&[
             &CREATE[..],
             &Vec::from_iter(line.split_whitespace()),
@@ -201,10 +196,10 @@ impl<'a> Site<'a> {
                 .with_context(|| report.clone())?)
     }
 
-    /// Returns the command for a client of `tests/front_door/client.py`.
+    /// Returns the command for a client of `tests/ingress_node/client.py`.
     pub(super) fn python(self, kind: &str) -> Command {
         let mut command = self.command(PYTHON, "");
-        command.arg(repository().join("tests/front_door/client.py"));
+        command.arg(repository().join("tests/https/client.py"));
         command.args([
             kind,
             &format!("{}.test", self.name),

@@ -1,4 +1,4 @@
-//! Equal peers: founding from one configuration, the cluster secret, and life without a quorum.
+//! Equal peers: bootstrap from one configuration, the cluster secret, and life without a quorum.
 
 use std::collections::BTreeSet;
 use std::fs;

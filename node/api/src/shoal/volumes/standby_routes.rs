@@ -116,14 +116,14 @@ fn identities(changes: &[VolumeChange]) -> Vec<Option<Identity>> {
 }
 
 /// `POST /shoal/standby/round`: returns the changes to volumes since the last replication cycle. Sent by their standby.
-pub(super) async fn round(
+pub(super) async fn cycle(
     State(api): State<Api>,
     peer: Option<Extension<FromPeer>>,
     request: Body,
 ) -> Result<Body, ApiError> {
     let standby = api.backend.standby().await?;
     let changes = standby
-        .send_round(require_peer(peer)?, stream(request))
+        .send_cycle(require_peer(peer)?, stream(request))
         .await?;
     Ok(Body::from_stream(changes))
 }

@@ -293,7 +293,7 @@ mod tests {
             update: None,
             runs: None,
             rebalance: None,
-            front_doors: Vec::new(),
+            ingress_nodes: Vec::new(),
         };
         put(Key::Service(SERVICE), NODE, Value::Service(service));
         for (number, tasks_of_slot) in (1..).zip(slots) {

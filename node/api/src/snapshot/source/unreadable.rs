@@ -64,7 +64,7 @@ impl Source<'_> {
             update: None,
             runs: None,
             rebalance: None,
-            front_doors: Vec::new(),
+            ingress_nodes: Vec::new(),
         };
         Some((object, spec, reason))
     }

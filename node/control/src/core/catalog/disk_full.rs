@@ -31,7 +31,7 @@ pub(crate) fn write_needs_space(write: &Write, store: &Store) -> bool {
         | Write::RemoveObject { .. }
         | Write::AdvanceSchedule { .. }
         | Write::RunJob { .. }
-        | Write::RunForFrontDoors { .. }
+        | Write::RunForIngressNodes { .. }
         | Write::Rebalance { .. }
         | Write::RecordAlerts { .. }
         | Write::RaiseLevel { .. } => false,

@@ -23,7 +23,7 @@ const WRITES_MAX: usize = 32;
 #[derive(Debug, Default)]
 pub(crate) struct TimedWrites {
     next_pass: Time,
-    front_doors: schedule::front_doors::Trigger,
+    ingress_nodes: schedule::ingress_nodes::Trigger,
     pub(crate) rebalancer: Rebalancer,
 }
 
@@ -43,7 +43,7 @@ impl TimedWrites {
         }
         self.next_pass = now + PASS_INTERVAL;
 
-        let runs = self.front_doors.poll(store, &health, now);
+        let runs = self.ingress_nodes.poll(store, &health, now);
         for write in runs.into_iter().take(WRITES_MAX) {
             requests.add_internal(write, now);
         }
@@ -68,7 +68,7 @@ impl TimedWrites {
 fn is_timed_write(write: &Write) -> bool {
     matches!(
         write,
-        Write::AdvanceSchedule { .. } | Write::RunForFrontDoors { .. } | Write::Rebalance { .. }
+        Write::AdvanceSchedule { .. } | Write::RunForIngressNodes { .. } | Write::Rebalance { .. }
     )
 }
 

@@ -177,8 +177,8 @@ pub fn plan_write(
         Write::RaiseLevel { to } => level::raise(*to, store, at),
         Write::AdvanceSchedule { id, now } => Ok(schedules::advance(*id, *now, store, is_down, at)),
         Write::RunJob { id } => schedules::run_now(*id, store, at),
-        Write::RunForFrontDoors { id, addresses } => {
-            Ok(schedules::run_for_front_doors(*id, addresses, store, at))
+        Write::RunForIngressNodes { id, addresses } => {
+            Ok(schedules::run_for_ingress_nodes(*id, addresses, store, at))
         }
         Write::Rebalance {
             id,
@@ -262,7 +262,7 @@ fn create_service(
         update: None,
         runs: None,
         rebalance: None,
-        front_doors: Vec::new(),
+        ingress_nodes: Vec::new(),
     };
     Ok(schedules::with_runs(id, service, &spec, store, at)?.with_warnings(warnings))
 }
@@ -325,7 +325,7 @@ fn update_service(
         // `with_runs` restores the runs and the ingress addresses that still apply. A rebalancing ends with its spec.
         runs: None,
         rebalance: None,
-        front_doors: Vec::new(),
+        ingress_nodes: Vec::new(),
     };
     Ok(schedules::with_runs(id, service, &spec, store, at)?.with_warnings(warnings))
 }

@@ -65,7 +65,7 @@ impl Control {
             .cloned()
             .unwrap_or_default();
         // With a quorum there is work only while provisional tasks remain, or this node still reports no quorum.
-        let is_idle = has_quorum && !store.has_stand_ins() && !reported.lacks_quorum;
+        let is_idle = has_quorum && !store.has_provisional_tasks() && !reported.lacks_quorum;
         if (is_idle && !self.provisional.must_publish) || store.level() < Level::PEERS {
             presence.forget_nodes();
             return;
@@ -77,25 +77,25 @@ impl Control {
         if self.nodes.set_lost(presence.lost_without_quorum()) {
             self.traffic.mark_stale();
         }
-        self.count_stand_ins(now);
+        self.count_provisional_tasks(now);
 
         let next = self.next_provisional_tasks(reported.clone(), now);
         if std::mem::take(&mut self.provisional.must_publish) || next != reported {
             self.write_local_record(Key::provisional(self.me), Value::Provisional(next));
             // The record just written may have changed which tasks count.
-            self.count_stand_ins(now);
+            self.count_provisional_tasks(now);
         }
     }
 
     /// Decides which of the provisional tasks that nodes report count on this node.
-    fn count_stand_ins(&mut self, now: Now) {
+    fn count_provisional_tasks(&mut self, now: Now) {
         let counted = acceptance::counted(Situation {
             store: self.replica.store(),
             me: self.me,
             presence: &self.provisional.presence,
             now,
         });
-        self.replica.set_stand_ins(counted);
+        self.replica.set_provisional_tasks(counted);
     }
 
     /// Returns this node's next report, after withdrawing provisional tasks and starting those that are due.

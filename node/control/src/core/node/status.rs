@@ -72,7 +72,7 @@ impl LocalStatus {
         if level < Level::CHECKED_STANDBY {
             status.volume_checks.clear();
         }
-        if level < Level::FRONT_DOORS {
+        if level < Level::INGRESS_NODES {
             status.failing_tasks.clear();
         }
         if level < Level::MOUNTED_DATA {
@@ -86,7 +86,7 @@ impl LocalStatus {
         }
 
         if level >= Level::FITNESS {
-            status.impairment = self.fitness.impairment().cloned();
+            status.unfitness = self.fitness.unfitness().cloned();
         }
         if level >= Level::CONTINUITY {
             status.quorum_since = strays.quorum_since();

@@ -281,7 +281,7 @@ impl Tasks {
         // A provisional task of the same slot on this node could share a volume or a port with this task, and no lease
         // holder orders the two.
         if store
-            .stand_ins(service, slot)
+            .provisional_in_slot(service, slot)
             .iter()
             .any(|other| other.node == self.me && other.task.desired != TaskState::Shutdown)
         {

@@ -21,7 +21,7 @@ use crate::state::stale_state::collected_records;
 use crate::state::stale_state::lineage_switch::{self, LineageCheck, LineageSwitch};
 use crate::state::stale_state::rejected_records::RejectedRecords;
 use crate::state::store::key_kinds::lease_of;
-use crate::state::store::{Merged, PutError, StandIns, Store, authorize};
+use crate::state::store::{Merged, ProvisionalSlots, PutError, Store, authorize};
 
 /// The replicated state, with this node's position in the history of the catalog.
 #[derive(Debug)]
@@ -83,8 +83,8 @@ impl Replica {
     }
 
     /// Replaces the provisional tasks that count.
-    pub(crate) fn set_stand_ins(&mut self, counted: StandIns) {
-        self.store.set_stand_ins(counted);
+    pub(crate) fn set_provisional_tasks(&mut self, counted: ProvisionalSlots) {
+        self.store.set_provisional_tasks(counted);
     }
 
     /// Returns the keys of records that have changed since the last call.

@@ -6,15 +6,15 @@ use shoal_protocol::NodeId;
 use shoal_protocol::http::PUBLIC_ADDRESS_LABEL;
 use shoal_protocol::subnet::Subnet;
 
-use super::declared::front_doors;
+use super::declared::ingress_nodes;
 use crate::state::store::Store;
 
 /// Returns the addresses of all ingress nodes: those in a node's label, or else the one that it reports. If any address
 /// is public, private ones count only if a label lists them, since clients on the internet cannot reach them.
-pub(crate) fn of_front_doors(store: &Store) -> Vec<(NodeId, IpAddr)> {
+pub(crate) fn of_ingress_nodes(store: &Store) -> Vec<(NodeId, IpAddr)> {
     let mut chosen = Vec::new();
     let mut derived = Vec::new();
-    for node in front_doors(store) {
+    for node in ingress_nodes(store) {
         match labelled(node, store) {
             Some(addresses) => chosen.extend(addresses.into_iter().map(|address| (node, address))),
             None => derived.extend(reported(node, store).next().map(|address| (node, address))),

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_protocol::http::{
-    FRONT_DOOR_LABEL, HTTP_PORT, HTTPS_PORT, HttpRoute, PUBLIC_ADDRESS_LABEL, TlsMode, labels,
+    HTTP_PORT, HTTPS_PORT, HttpRoute, INGRESS_NODE_LABEL, PUBLIC_ADDRESS_LABEL, TlsMode, labels,
 };
 use shoal_protocol::object::network::NetworkSpec;
 use shoal_protocol::record::SlotName;
@@ -85,10 +85,10 @@ pub fn check_service(
 /// Refuses malformed values of a node's ingress labels. Values that have not changed are not checked.
 pub fn check_node(id: NodeId, spec: &NodeSpec, store: &Store) -> Result<(), WriteError> {
     let before = store.node_spec(id);
-    if let Some(value) = changed_label(before, spec, FRONT_DOOR_LABEL)
+    if let Some(value) = changed_label(before, spec, INGRESS_NODE_LABEL)
         && value.parse::<bool>().is_err()
     {
-        return Err(invalid_label(FRONT_DOOR_LABEL, "true or false", value));
+        return Err(invalid_label(INGRESS_NODE_LABEL, "true or false", value));
     }
 
     if let Some(value) = changed_label(before, spec, PUBLIC_ADDRESS_LABEL)

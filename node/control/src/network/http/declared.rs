@@ -4,7 +4,8 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_protocol::http::{
-    FRONT_DOOR_LABEL, HTTP_PORT, HTTPS_PORT, HttpRoute, HttpSettings, LETS_ENCRYPT, TlsMode, labels,
+    HTTP_PORT, HTTPS_PORT, HttpRoute, HttpSettings, INGRESS_NODE_LABEL, LETS_ENCRYPT, TlsMode,
+    labels,
 };
 use shoal_protocol::spec::ServiceSpec;
 use shoal_protocol::tls::{Certificate, Issuer, Site};
@@ -141,7 +142,7 @@ pub fn routes_of(spec: &ServiceSpec, store: &Store) -> Vec<HttpRoute> {
 }
 
 /// Returns the ingress nodes: those with the label set to `true`, or, if there are none, all that lack the label.
-pub fn front_doors(store: &Store) -> BTreeSet<NodeId> {
+pub fn ingress_nodes(store: &Store) -> BTreeSet<NodeId> {
     let chosen = nodes_labelled(store, Some("true"));
     if chosen.is_empty() {
         nodes_labelled(store, None)
@@ -150,11 +151,11 @@ pub fn front_doors(store: &Store) -> BTreeSet<NodeId> {
     }
 }
 
-/// Returns the nodes whose [`FRONT_DOOR_LABEL`] has this value; for `None`, those without the label.
+/// Returns the nodes whose [`INGRESS_NODE_LABEL`] has this value; for `None`, those without the label.
 fn nodes_labelled(store: &Store, value: Option<&str>) -> BTreeSet<NodeId> {
     store
         .nodes()
-        .filter(|(_, _, spec)| spec.labels.get(FRONT_DOOR_LABEL).map(String::as_str) == value)
+        .filter(|(_, _, spec)| spec.labels.get(INGRESS_NODE_LABEL).map(String::as_str) == value)
         .map(|(node, ..)| node)
         .collect()
 }

@@ -6,7 +6,7 @@ use shoal_balancer::{Rollout, Scrutiny};
 use shoal_protocol::value::UpdateState;
 use shoal_protocol::{NodeId, ServiceId, TaskId};
 
-use super::declared::front_doors;
+use super::declared::ingress_nodes;
 use crate::membership::view::Health;
 use crate::network::endpoints::Endpoint;
 use crate::state::store::Store;
@@ -29,7 +29,7 @@ pub(super) fn of_service(
         return BTreeMap::new();
     }
 
-    let mut judges = front_doors(store);
+    let mut judges = ingress_nodes(store);
     judges.retain(|node| health(*node) == Health::Alive);
 
     // Tasks with the same template get the same version number.

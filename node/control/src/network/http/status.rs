@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use shoal_protocol::http::{
-    FRONT_DOOR_LABEL, HTTP_PORT, HTTPS_PORT, HttpRoute, RouteStatus, TlsMode, labels,
+    HTTP_PORT, HTTPS_PORT, HttpRoute, INGRESS_NODE_LABEL, RouteStatus, TlsMode, labels,
 };
 use shoal_protocol::spec::{PublishMode, ServiceSpec};
 use shoal_protocol::time::human_duration;
@@ -13,7 +13,9 @@ use shoal_protocol::{Level, NodeId, ServiceId, TaskId, WallTime};
 
 use super::acme::limits::{Usage, is_requested};
 use super::conflicts::{port_owners, port_owners_on};
-use super::declared::{Declared, check_orderable, front_doors, is_staging, ports_of, service_name};
+use super::declared::{
+    Declared, check_orderable, ingress_nodes, is_staging, ports_of, service_name,
+};
 use super::table::{Upstream, with_upstreams};
 use crate::membership::view::Health;
 use crate::state::store::Store;
@@ -228,19 +230,19 @@ fn ignored_labels_note(spec: &ServiceSpec, store: &Store) -> Option<String> {
 
 /// Returns, for ports 80 and 443, why some ingress node does not listen on them.
 fn port_problems(store: &Store) -> BTreeMap<u16, String> {
-    let nodes = front_doors(store);
+    let nodes = ingress_nodes(store);
     let mut problems = BTreeMap::new();
     if nodes.is_empty() {
         problems.insert(
             HTTP_PORT,
-            format!("there is no ingress node; label a node {FRONT_DOOR_LABEL}=true"),
+            format!("there is no ingress node; label a node {INGRESS_NODE_LABEL}=true"),
         );
     }
 
     for node in nodes {
         for (port, cause) in unavailable_ports(store, node) {
             let node = store.hostname_or_id(node);
-            let remedy = format!("free the port, or label the node {FRONT_DOOR_LABEL}=false");
+            let remedy = format!("free the port, or label the node {INGRESS_NODE_LABEL}=false");
             problems.insert(
                 port,
                 format!("node {node} cannot open port {port}: {cause}; {remedy}"),

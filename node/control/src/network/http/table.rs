@@ -13,7 +13,7 @@ use shoal_protocol::value::SlotTask;
 use shoal_protocol::{Key, NodeId, ServiceId, TaskId, TaskState};
 
 use super::conflicts::{port_owners, port_owners_on};
-use super::declared::{Declared, front_doors, ports_of, routes_of};
+use super::declared::{Declared, ingress_nodes, ports_of, routes_of};
 use super::isolation::{Isolation, is_lost, without_database};
 use super::rollout;
 use crate::membership::view::Health;
@@ -104,7 +104,7 @@ pub fn http_table(
     let routes: Vec<_> = with_upstreams(&declared, store, Some(me), &health)
         .map(|(_, route, upstream)| (route.clone(), upstream))
         .collect();
-    if routes.is_empty() || !front_doors(store).contains(&me) {
+    if routes.is_empty() || !ingress_nodes(store).contains(&me) {
         return HttpTable {
             routes,
             ..HttpTable::default()
@@ -196,7 +196,7 @@ pub(crate) fn routed_ports(
 pub enum KeyAccessError {
     /// The node with this name is not an ingress node.
     #[error("node {0} is not an ingress node")]
-    NoFrontDoor(String),
+    NoIngressNode(String),
     /// No site with a route has this certificate.
     #[error("the certificate has not arrived yet, or was replaced")]
     NoCertificate,
@@ -211,8 +211,8 @@ pub fn authorize_key<'a>(
     site: Key,
     id: u128,
 ) -> Result<&'a Certificate, KeyAccessError> {
-    if !front_doors(store).contains(&node) {
-        return Err(KeyAccessError::NoFrontDoor(store.hostname_or_id(node)));
+    if !ingress_nodes(store).contains(&node) {
+        return Err(KeyAccessError::NoIngressNode(store.hostname_or_id(node)));
     }
 
     let site = store.site(site).ok_or(KeyAccessError::NoCertificate)?;

@@ -118,7 +118,7 @@ impl World {
             update: None,
             runs: None,
             rebalance: None,
-            front_doors: Vec::new(),
+            ingress_nodes: Vec::new(),
             ports: ServiceSpec::read(spec).unwrap().endpoint_spec.ports.clone(),
         }
     }

@@ -14,56 +14,56 @@ use super::eligibility::Original;
 use super::{RESTART_AFTER, Situation};
 use crate::membership::view::Health;
 use crate::scheduling::scheduler::{Node, Request};
-use crate::state::store::{StandIn, StandIns};
+use crate::state::store::{ProvisionalEntry, ProvisionalSlots};
 
 /// Time after the return of the quorum, or after this daemon's start, during which it still accepts tasks that it had
 /// not seen. A manager that was itself the lost node learns of them only then.
 const LATE_ACCEPTANCE: Duration = Duration::from_secs(60);
 
 /// Returns the provisional tasks that count.
-pub fn counted(situation: Situation<'_>) -> StandIns {
-    let mut counted = StandIns::new();
-    for stand_in in situation.store.reported_stand_ins() {
-        if counts(situation, &stand_in) {
+pub fn counted(situation: Situation<'_>) -> ProvisionalSlots {
+    let mut counted = ProvisionalSlots::new();
+    for provisional in situation.store.reported_provisional_tasks() {
+        if counts(situation, &provisional) {
             counted
-                .entry(stand_in.task.place())
+                .entry(provisional.task.place())
                 .or_default()
-                .push(stand_in);
+                .push(provisional);
         }
     }
     counted
 }
 
 /// Returns whether this node accepts a reported provisional task into its slot.
-fn counts(situation: Situation<'_>, stand_in: &StandIn) -> bool {
+fn counts(situation: Situation<'_>, provisional: &ProvisionalEntry) -> bool {
     let store = situation.store;
-    let (service, name) = stand_in.task.place();
+    let (service, name) = provisional.task.place();
     let Some(slot) = store.written_slot(service, name) else {
         return false;
     };
     // The task has been adopted, or the one that it replaces is no longer in the slot.
-    if has_task(slot, stand_in.id) || !has_task(slot, stand_in.task.replaces) {
+    if has_task(slot, provisional.id) || !has_task(slot, provisional.task.replaces) {
         return false;
     }
 
     // For this node's own tasks, `withdrawal` decides when they stop.
-    if stand_in.node == situation.me {
+    if provisional.node == situation.me {
         return true;
     }
     if situation.is_satisfied(slot) {
         return false;
     }
     // A task that counts already is not checked again: the evidence below expires after the quorum has returned.
-    if store.is_provisional(service, name, stand_in.id) {
+    if store.is_provisional(service, name, provisional.id) {
         return true;
     }
 
-    let original = Original::find(store, service, name, stand_in.task.replaces);
+    let original = Original::find(store, service, name, provisional.task.replaces);
     match original.filter(Original::is_current) {
         None => false,
-        Some(original) if original.node == stand_in.node => !original.spec.mode.is_job(),
+        Some(original) if original.node == provisional.node => !original.spec.mode.is_job(),
         Some(original) => {
-            is_missed(situation, &original) && may_cover(situation, stand_in, &original)
+            is_missed(situation, &original) && may_cover(situation, provisional, &original)
         }
     }
 }
@@ -110,16 +110,20 @@ fn node_health(situation: Situation<'_>, task: &SlotTask) -> Health {
 }
 
 /// Returns whether the node that reports a provisional task is allowed to cover for the original.
-fn may_cover(situation: Situation<'_>, stand_in: &StandIn, original: &Original<'_>) -> bool {
+fn may_cover(
+    situation: Situation<'_>,
+    provisional: &ProvisionalEntry,
+    original: &Original<'_>,
+) -> bool {
     let store = situation.store;
-    let Some(spec) = store.node_spec(stand_in.node) else {
+    let Some(spec) = store.node_spec(provisional.node) else {
         return false;
     };
 
-    let node = Node::new(spec, store.node_status(stand_in.node));
+    let node = Node::new(spec, store.node_status(provisional.node));
     let request = Request::new(original.service, &original.template, &[]);
     original.grace_period().is_ok()
         && node.availability == Availability::Active
-        && request.matches_node(stand_in.node, &node)
+        && request.matches_node(provisional.node, &node)
         && store.covers_lost_nodes()
 }

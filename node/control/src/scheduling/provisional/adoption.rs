@@ -6,17 +6,22 @@ use shoal_protocol::value::{SLOT_TASKS_MAX, Slot, SlotTask};
 use shoal_protocol::{ServiceId, TaskState};
 
 use crate::scheduling::scheduler::Cluster;
-use crate::state::store::{StandIn, Store};
+use crate::state::store::{ProvisionalEntry, Store};
 
 /// Returns the new contents of those slots of a service that adopt a provisional task.
 pub fn adopt(store: &Store, service: ServiceId, cluster: &Cluster) -> Vec<(SlotName, Slot)> {
-    if !store.has_stand_ins() {
+    if !store.has_provisional_tasks() {
         return Vec::new();
     }
 
     let mut adopting = Vec::new();
     for (name, slot) in store.written_slots(service) {
-        if let Some(slot) = adopt_into(store, slot, store.stand_ins(service, name), cluster) {
+        if let Some(slot) = adopt_into(
+            store,
+            slot,
+            store.provisional_in_slot(service, name),
+            cluster,
+        ) {
             adopting.push((name, slot));
         }
     }
@@ -28,7 +33,7 @@ pub fn adopt(store: &Store, service: ServiceId, cluster: &Cluster) -> Vec<(SlotN
 fn adopt_into(
     store: &Store,
     slot: &Slot,
-    stand_ins: &[StandIn],
+    provisional_tasks: &[ProvisionalEntry],
     cluster: &Cluster,
 ) -> Option<Slot> {
     let needs_task = slot.current().next().is_some()
@@ -40,10 +45,10 @@ fn adopt_into(
     }
 
     // Of several, choose the one that `withdrawal` keeps: the one on the node with the lowest ID.
-    let stand_in = stand_ins
+    let provisional = provisional_tasks
         .iter()
-        .filter(|stand_in| is_adoptable(stand_in, cluster))
-        .min_by_key(|stand_in| stand_in.node)?;
+        .filter(|provisional| is_adoptable(provisional, cluster))
+        .min_by_key(|provisional| provisional.node)?;
 
     let mut slot = slot.clone();
     // A task that still waits for a node has no container to stop, so it is dropped.
@@ -56,10 +61,10 @@ fn adopt_into(
             "a provisional task took its place".clone_into(&mut task.note);
         }
     }
-    stand_in.insert_into(&mut slot);
+    provisional.insert_into(&mut slot);
     slot.tasks.truncate(SLOT_TASKS_MAX);
 
-    tracing::info!(task = %stand_in.id.short(), node = %stand_in.node, "adopting a provisional task");
+    tracing::info!(task = %provisional.id.short(), node = %provisional.node, "adopting a provisional task");
     Some(slot)
 }
 
@@ -71,9 +76,9 @@ fn is_out_of_service(store: &Store, task: &SlotTask, cluster: &Cluster) -> bool 
         || reported_state(store, task).is_some_and(TaskState::is_terminal)
 }
 
-fn is_adoptable(stand_in: &StandIn, cluster: &Cluster) -> bool {
-    let node = cluster.nodes.get(&stand_in.node);
-    stand_in.task.desired == TaskState::Running && node.is_some_and(|node| node.ready)
+fn is_adoptable(provisional: &ProvisionalEntry, cluster: &Cluster) -> bool {
+    let node = cluster.nodes.get(&provisional.node);
+    provisional.task.desired == TaskState::Running && node.is_some_and(|node| node.ready)
 }
 
 fn reported_state(store: &Store, task: &SlotTask) -> Option<TaskState> {

@@ -298,12 +298,12 @@ fn original_of<'a>(
     (service, name): Place,
     task: &SlotTask,
 ) -> Option<Original<'a>> {
-    let stand_in = situation
+    let provisional = situation
         .store
-        .stand_ins(service, name)
+        .provisional_in_slot(service, name)
         .iter()
-        .find(|stand_in| stand_in.id == task.id);
-    let id = stand_in.map_or(task.id, |stand_in| stand_in.task.replaces);
+        .find(|provisional| provisional.id == task.id);
+    let id = provisional.map_or(task.id, |provisional| provisional.task.replaces);
     Original::find(situation.store, service, name, id)
 }
 
@@ -375,9 +375,9 @@ impl Group {
 fn rejections(situation: Situation<'_>, (service, name): Place) -> BTreeMap<NodeId, TaskId> {
     let store = situation.store;
     store
-        .stand_ins(service, name)
+        .provisional_in_slot(service, name)
         .iter()
-        .map(|stand_in| (stand_in.node, stand_in.id))
+        .map(|provisional| (provisional.node, provisional.id))
         .filter(|(node, task)| {
             store
                 .report(*node, *task)

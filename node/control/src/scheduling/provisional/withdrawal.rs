@@ -8,7 +8,7 @@ use shoal_protocol::{TaskId, TaskState};
 
 use super::Situation;
 use super::eligibility::Original;
-use crate::state::store::StandIn;
+use crate::state::store::ProvisionalEntry;
 
 /// Time with a quorum after which a task that was not adopted is stopped in any case. Its successor may be waiting for
 /// its resources.
@@ -90,7 +90,7 @@ fn reason_to_stop(
 
     let is_duplicate = task.desired == TaskState::Running
         && store
-            .stand_ins(task.service, task.slot)
+            .provisional_in_slot(task.service, task.slot)
             .iter()
             .any(|other| prevails(situation, other, is_running));
     is_duplicate.then_some("another node runs it")
@@ -98,7 +98,7 @@ fn reason_to_stop(
 
 /// Returns whether this node's provisional task, which runs if `is_running`, has to give way to `other`. Of two nodes
 /// that cover for one task, the one with the lower ID never gives way, so one of them remains.
-fn prevails(situation: Situation<'_>, other: &StandIn, is_running: bool) -> bool {
+fn prevails(situation: Situation<'_>, other: &ProvisionalEntry, is_running: bool) -> bool {
     let is_reachable = situation.presence.reachable_for(other.node).is_some();
     // A task that runs gives way only to one that is known to run, so that the slot keeps serving.
     other.node < situation.me

@@ -13,7 +13,7 @@ use super::Store;
 
 /// A provisional task with its node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct StandIn {
+pub struct ProvisionalEntry {
     /// Identifier of the task.
     pub id: TaskId,
     /// The node that reports it.
@@ -23,14 +23,14 @@ pub struct StandIn {
 }
 
 /// The provisional tasks of each slot; those of one node with the oldest first.
-pub type StandIns = BTreeMap<(ServiceId, SlotName), Vec<StandIn>>;
+pub type ProvisionalSlots = BTreeMap<(ServiceId, SlotName), Vec<ProvisionalEntry>>;
 
 /// The provisional tasks that nodes report, and those of them that count.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Provisional {
     /// The IDs of all provisional tasks that each node reports, in the order of its report.
     reported: BTreeMap<NodeId, Vec<TaskId>>,
-    counted: StandIns,
+    counted: ProvisionalSlots,
     /// The slots that have counted provisional tasks, with those tasks in front.
     slots: BTreeMap<(ServiceId, SlotName), Slot>,
 }
@@ -49,12 +49,12 @@ impl Provisional {
 
 impl Store {
     /// Returns whether any node reports a provisional task, or any still counts.
-    pub fn has_stand_ins(&self) -> bool {
+    pub fn has_provisional_tasks(&self) -> bool {
         !self.provisional.reported.is_empty() || !self.provisional.counted.is_empty()
     }
 
     /// Returns the provisional tasks that members report, whether they count or not.
-    pub fn reported_stand_ins(&self) -> impl Iterator<Item = StandIn> {
+    pub fn reported_provisional_tasks(&self) -> impl Iterator<Item = ProvisionalEntry> {
         let members = self
             .provisional
             .reported
@@ -62,16 +62,18 @@ impl Store {
             .filter(|(node, _)| self.is_listed(**node));
         members.flat_map(|(&node, ids)| {
             let tasks = self.reported_tasks(node);
-            ids.iter().zip(tasks).map(move |(&id, task)| StandIn {
-                id,
-                node,
-                task: task.clone(),
-            })
+            ids.iter()
+                .zip(tasks)
+                .map(move |(&id, task)| ProvisionalEntry {
+                    id,
+                    node,
+                    task: task.clone(),
+                })
         })
     }
 
     /// Returns the provisional tasks that count in a slot.
-    pub fn stand_ins(&self, service: ServiceId, name: SlotName) -> &[StandIn] {
+    pub fn provisional_in_slot(&self, service: ServiceId, name: SlotName) -> &[ProvisionalEntry] {
         self.provisional
             .counted
             .get(&(service, name))
@@ -80,13 +82,13 @@ impl Store {
 
     /// Returns whether a task of a slot is provisional.
     pub fn is_provisional(&self, service: ServiceId, name: SlotName, task: TaskId) -> bool {
-        self.stand_ins(service, name)
+        self.provisional_in_slot(service, name)
             .iter()
-            .any(|stand_in| stand_in.id == task)
+            .any(|provisional| provisional.id == task)
     }
 
     /// Replaces the provisional tasks that count. Their slots are then reported as changed.
-    pub fn set_stand_ins(&mut self, counted: StandIns) {
+    pub fn set_provisional_tasks(&mut self, counted: ProvisionalSlots) {
         let before = std::mem::replace(&mut self.provisional.counted, counted);
         let after = &self.provisional.counted;
         let places = before.keys().chain(after.keys());
@@ -96,13 +98,13 @@ impl Store {
             .collect();
 
         for (service, name) in changed {
-            self.show_stand_ins(service, name);
+            self.show_provisional_tasks(service, name);
             self.dirty.insert(Key::Slot(service, name));
         }
     }
 
     /// Returns the provisional tasks that count on a node.
-    pub(super) fn stand_ins_on(
+    pub(super) fn provisional_tasks_on(
         &self,
         node: NodeId,
     ) -> impl Iterator<Item = (ServiceId, SlotName, &SlotTask)> {
@@ -124,7 +126,7 @@ impl Store {
     }
 
     /// Updates the indices after a node's report of its provisional tasks has changed.
-    pub(super) fn reindex_stand_ins(&mut self, node: NodeId) {
+    pub(super) fn reindex_provisional_tasks(&mut self, node: NodeId) {
         let after: Vec<TaskId> = self
             .reported_tasks(node)
             .map(|task| task.id(node))
@@ -142,10 +144,10 @@ impl Store {
     }
 
     /// Builds the slot that readers see, after its record or its provisional tasks have changed.
-    pub(super) fn show_stand_ins(&mut self, service: ServiceId, name: SlotName) {
+    pub(super) fn show_provisional_tasks(&mut self, service: ServiceId, name: SlotName) {
         let place = (service, name);
         self.provisional.slots.remove(&place);
-        let Some(mut stand_ins) = self.provisional.counted.remove(&place) else {
+        let Some(mut provisional_tasks) = self.provisional.counted.remove(&place) else {
             return;
         };
         let Some(mut slot) = self.written_slot(service, name).cloned() else {
@@ -153,21 +155,21 @@ impl Store {
         };
 
         // A provisional task that was adopted is an ordinary task.
-        stand_ins.retain(|stand_in| {
-            !has_task(&slot, stand_in.id) && has_task(&slot, stand_in.task.replaces)
+        provisional_tasks.retain(|provisional| {
+            !has_task(&slot, provisional.id) && has_task(&slot, provisional.task.replaces)
         });
-        for stand_in in &stand_ins {
-            stand_in.insert_into(&mut slot);
+        for provisional in &provisional_tasks {
+            provisional.insert_into(&mut slot);
         }
 
-        if !stand_ins.is_empty() {
-            self.provisional.counted.insert(place, stand_ins);
+        if !provisional_tasks.is_empty() {
+            self.provisional.counted.insert(place, provisional_tasks);
             self.provisional.slots.insert(place, slot);
         }
     }
 }
 
-impl StandIn {
+impl ProvisionalEntry {
     /// Puts the task at the head of a slot that has the task which it replaces. If that is on the same node, it must
     /// no longer start.
     pub fn insert_into(&self, slot: &mut Slot) {

@@ -429,7 +429,8 @@ impl Store {
 
     /// Returns every current and past task of `node`, with the provisional ones that count.
     pub fn slots_on(&self, node: NodeId) -> impl Iterator<Item = (ServiceId, SlotName, &SlotTask)> {
-        self.written_tasks_on(node).chain(self.stand_ins_on(node))
+        self.written_tasks_on(node)
+            .chain(self.provisional_tasks_on(node))
     }
 
     /// Returns the tasks that lease holders have assigned to `node`.

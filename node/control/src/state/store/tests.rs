@@ -69,7 +69,7 @@ pub(super) fn service_object(spec: &str) -> Value {
         update: None,
         runs: None,
         rebalance: None,
-        front_doors: Vec::new(),
+        ingress_nodes: Vec::new(),
         ports,
     })
 }

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use shoal_protocol::value::{Impairment, ImpairmentKind};
+use shoal_protocol::value::{Unfitness, UnfitnessKind};
 use shoal_protocol::{NodeId, TaskState, WallTime};
 
 use super::{Facts, Group, Liveness};
@@ -12,7 +12,7 @@ use crate::state::store::Store;
 
 /// Returns the fault that keeps a live primary from running the services of a group. A fault that does not affect the
 /// volumes matters only once no task is running, as the node could not start another.
-pub(super) fn blocking_fault<'a>(store: &'a Store, group: &Group<'_>) -> Option<&'a Impairment> {
+pub(super) fn blocking_fault<'a>(store: &'a Store, group: &Group<'_>) -> Option<&'a Unfitness> {
     let primary = group.primary(store)?;
     let fault = fitness::fault(store, primary)?;
     (fault.affects_volumes || lacks_task(store, group, primary)).then_some(fault)
@@ -72,7 +72,7 @@ pub(super) fn is_late(facts: Facts<'_>, group: &Group<'_>, taken: WallTime, now:
 
     // A full disk still accepts writes to blocks that a file already has.
     let failed_for = match fitness::fault(facts.store, primary) {
-        Some(fault) if fault.affects_volumes && fault.kind == ImpairmentKind::DiskFailed => {
+        Some(fault) if fault.affects_volumes && fault.kind == UnfitnessKind::DiskFailed => {
             now.since(fault.since)
         }
         Some(_) | None => Duration::ZERO,

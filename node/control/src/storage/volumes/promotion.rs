@@ -110,7 +110,7 @@ enum Refusal {
     #[error("{MISMATCH}; pass --force to promote them anyway")]
     Mismatch,
     #[error("{0}")]
-    Unfit(Obstacle),
+    Blocked(Obstacle),
     #[error("{0}; pass --force to promote it anyway")]
     Damaged(Obstacle),
 }
@@ -221,7 +221,9 @@ fn check_copies(
     }
 
     if group.is_some_and(|group| !group.fits(store, node)) {
-        return Err(Refusal::Unfit(Obstacle::Unfit(store.hostname_or_id(node))));
+        return Err(Refusal::Blocked(Obstacle::RefusesTasks(
+            store.hostname_or_id(node),
+        )));
     }
 
     match readiness::reported(store, records, node) {
@@ -375,20 +377,20 @@ pub fn forecast(facts: Facts<'_>, service: ServiceId, now: WallTime) -> Option<T
 /// Returns a volume and those that were copied in the same replication cycle. They stand in for its group once no
 /// service asks for a standby any more.
 fn copied_with<'a>(store: &'a Store, record: &VolumeRecord) -> Vec<&'a VolumeRecord> {
-    let round = last_round(store, record);
+    let cycle = last_cycle(store, record);
     store
         .volumes()
-        .filter(|other| *other == record || (round.is_some() && last_round(store, other) == round))
+        .filter(|other| *other == record || (cycle.is_some() && last_cycle(store, other) == cycle))
         .collect()
 }
 
 /// Returns the replication cycle of the newest copy that any member has of a volume.
-fn last_round(store: &Store, record: &VolumeRecord) -> Option<u64> {
+fn last_cycle(store: &Store, record: &VolumeRecord) -> Option<u64> {
     let newest = store
         .listed()
         .filter_map(|node| copy_on(store, node, record))
         .max_by_key(|copy| copy.taken)?;
-    Some(newest.round)
+    Some(newest.cycle)
 }
 
 impl Successor {

@@ -29,7 +29,7 @@ pub(super) enum Obstacle {
     #[error(
         "node {0} has the copy but does not accept its tasks; check its health, availability and constraints"
     )]
-    Unfit(String),
+    RefusesTasks(String),
     #[error(
         "the copy on node {node} is damaged: {cause}; it is repaired from the volume, if that is possible"
     )]
@@ -98,7 +98,7 @@ pub(super) fn warning(facts: Facts<'_>, group: &Group<'_>, now: WallTime) -> Opt
         let standby = group.records(store)[0].standby?;
         let obstacle = on_standby(store, group, standby)?;
         // The operator who promotes can also make a drained node active.
-        if matches!(obstacle, Obstacle::Unfit(_)) {
+        if matches!(obstacle, Obstacle::RefusesTasks(_)) {
             return None;
         }
         return Some(obstacle);
@@ -138,7 +138,7 @@ pub(super) fn on_standby(store: &Store, group: &Group<'_>, standby: NodeId) -> O
         return Some(obstacle);
     }
     if !group.fits(store, standby) {
-        return Some(Obstacle::Unfit(store.hostname_or_id(standby)));
+        return Some(Obstacle::RefusesTasks(store.hostname_or_id(standby)));
     }
     None
 }

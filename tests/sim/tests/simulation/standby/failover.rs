@@ -198,7 +198,7 @@ fn the_volumes_of_a_stack_on_one_node_share_a_moment_and_a_standby() {
 
     let mut copies = sim.hosts().iter().map(|host| &host.storage.copies);
     let copies = copies.find(|copies| !copies.is_empty()).unwrap();
-    assert_eq!(copies["db"].0.round, copies["uploads"].0.round);
+    assert_eq!(copies["db"].0.cycle, copies["uploads"].0.cycle);
 }
 
 impl Run {

@@ -31,15 +31,15 @@ pub(super) fn with_runs(
     let warning = match Schedule::of(spec) {
         // Below the level that a schedule needs, no runs are stored, as some members might be unable to read them.
         Ok(Some(schedule))
-            if schedule.follows_front_doors() && store.level() < Level::FRONT_DOORS =>
+            if schedule.follows_ingress_nodes() && store.level() < Level::INGRESS_NODES =>
         {
             None
         }
         Ok(Some(schedule)) if store.level() >= Level::SCHEDULES => {
-            if schedule.follows_front_doors()
+            if schedule.follows_ingress_nodes()
                 && let Some(current) = store.service(id)
             {
-                service.front_doors.clone_from(&current.front_doors);
+                service.ingress_nodes.clone_from(&current.ingress_nodes);
             }
             service.runs = Some(carry_over(id, spec, &schedule, store, at.wall));
             Some(announcement(spec, &schedule, at.wall))
@@ -100,7 +100,7 @@ fn announcement(spec: &ServiceSpec, schedule: &Schedule, now: WallTime) -> Strin
     if is_suspended(spec.mode.kind()) {
         return format!("{name} does not run while it is scaled to 0");
     }
-    if schedule.follows_front_doors() {
+    if schedule.follows_ingress_nodes() {
         return format!("{name} runs shortly, and whenever the healthy ingress nodes change");
     }
 
@@ -149,7 +149,7 @@ pub(super) fn run_now(
         Some(_) if is_suspended(spec.mode.kind()) => {
             format!("{name} is scaled to 0; scale it up first")
         }
-        Some(_) if spec.labels.contains_key(ON) && service.front_doors.is_empty() => {
+        Some(_) if spec.labels.contains_key(ON) && service.ingress_nodes.is_empty() => {
             format!("{name} runs as soon as an ingress node is healthy; see 'shoal status'")
         }
         Some(runs) => {
@@ -164,7 +164,7 @@ pub(super) fn run_now(
 }
 
 /// Starts a run with these addresses, unless a run has started or the job has lost its label in the meantime.
-pub(super) fn run_for_front_doors(
+pub(super) fn run_for_ingress_nodes(
     id: ServiceId,
     addresses: &[IpAddr],
     store: &Store,
@@ -185,7 +185,7 @@ pub(super) fn run_for_front_doors(
         ..runs.clone()
     };
     let service = ServiceObject {
-        front_doors: addresses.to_vec(),
+        ingress_nodes: addresses.to_vec(),
         ..service.clone()
     };
     store_runs(id, &service, runs, at)

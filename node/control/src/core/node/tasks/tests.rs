@@ -40,7 +40,7 @@ fn service_object(index: u64) -> ServiceObject {
         update: None,
         runs: None,
         rebalance: None,
-        front_doors: Vec::new(),
+        ingress_nodes: Vec::new(),
     }
 }
 

@@ -1,11 +1,11 @@
 //! Turns the failures of orders into messages that name the remedy.
 
 use shoal_protocol::NodeId;
-use shoal_protocol::http::FRONT_DOOR_LABEL;
+use shoal_protocol::http::INGRESS_NODE_LABEL;
 
 use super::call::{Failure, Unreachable};
 use crate::network::http::addresses;
-use crate::network::http::declared::front_doors;
+use crate::network::http::declared::ingress_nodes;
 use crate::state::store::Store;
 
 /// Upper bound on the length of a CA's error text. The rest is cut off.
@@ -41,9 +41,9 @@ pub(super) fn of_self_check(
         Some((node, name)) if is_down(node) => {
             format!("but node {name} is down; start it, or remove that {record} record")
         }
-        Some((node, name)) if !front_doors(store).contains(&node) => format!(
+        Some((node, name)) if !ingress_nodes(store).contains(&node) => format!(
             "but node {name} is not an ingress node; correct the {record} record, or label the node \
-             {FRONT_DOOR_LABEL}=true"
+             {INGRESS_NODE_LABEL}=true"
         ),
         Some((_, name)) => {
             format!("but port 80 of node {name} fails: {error}; open it in the firewall")

@@ -5,7 +5,7 @@
 
 use shoal_protocol::TaskState;
 use shoal_protocol::spec::OnNodeLoss;
-use shoal_protocol::value::{ImpairmentKind, SlotTask};
+use shoal_protocol::value::{SlotTask, UnfitnessKind};
 
 use super::Reconciler;
 use crate::membership::fitness;
@@ -26,8 +26,8 @@ impl Reconciler<'_, '_> {
         if node.is_drained() {
             return Some(Eviction::Drain);
         }
-        match self.evicting_impairment(task) {
-            Some(ImpairmentKind::ShuttingDown) => return Some(Eviction::Shutdown),
+        match self.evicting_unfitness(task) {
+            Some(UnfitnessKind::ShuttingDown) => return Some(Eviction::Shutdown),
             Some(_) => return Some(Eviction::Unfit),
             None => {}
         }
@@ -58,8 +58,8 @@ impl Reconciler<'_, '_> {
         None
     }
 
-    /// Returns the impairment of a task's node, if the task has to move because of it.
-    fn evicting_impairment(&self, task: &SlotTask) -> Option<ImpairmentKind> {
+    /// Returns the unfitness of a task's node, if the task has to move because of it.
+    fn evicting_unfitness(&self, task: &SlotTask) -> Option<UnfitnessKind> {
         let id = task.node?;
         let kind = self.cluster.nodes.get(&id)?.unfit?;
         if self.request.tolerates(kind) {
@@ -79,8 +79,8 @@ impl Reconciler<'_, '_> {
         let Some(node) = task.node.and_then(|id| self.cluster.nodes.get(&id)) else {
             return false;
         };
-        let has_fault = node.unfit.is_some_and(ImpairmentKind::is_fault);
-        if has_fault && self.evicting_impairment(task).is_some() {
+        let has_fault = node.unfit.is_some_and(UnfitnessKind::is_fault);
+        if has_fault && self.evicting_unfitness(task).is_some() {
             return true;
         }
 

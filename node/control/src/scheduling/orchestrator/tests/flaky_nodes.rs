@@ -1,6 +1,6 @@
 //! Nodes that return before their tasks' replacements run, and nodes that report that they cannot work.
 
-use shoal_protocol::value::ImpairmentKind;
+use shoal_protocol::value::UnfitnessKind;
 
 use super::node_loss::with_label;
 use super::*;
@@ -19,7 +19,7 @@ fn current_ids(world: &World) -> Vec<TaskId> {
     world.current().iter().map(|(_, task)| task.id).collect()
 }
 
-fn set_unfit(world: &mut World, node: u128, kind: Option<ImpairmentKind>) {
+fn set_unfit(world: &mut World, node: u128, kind: Option<UnfitnessKind>) {
     world.cluster.nodes.get_mut(&NodeId(node)).unwrap().unfit = kind;
 }
 
@@ -73,8 +73,8 @@ fn a_task_with_data_is_not_resumed_once_it_was_replaced() {
 #[test]
 fn the_successor_of_a_task_on_an_unfit_node_starts_first_unless_the_node_shuts_down() {
     for (kind, desired) in [
-        (ImpairmentKind::DiskFailed, TaskState::Running),
-        (ImpairmentKind::ShuttingDown, TaskState::Ready),
+        (UnfitnessKind::DiskFailed, TaskState::Running),
+        (UnfitnessKind::ShuttingDown, TaskState::Ready),
     ] {
         let (mut world, original, node) = one_replica(&spec(1, "a", ""));
         set_unfit(&mut world, node, Some(kind));
@@ -91,7 +91,7 @@ fn the_successor_of_a_task_on_an_unfit_node_starts_first_unless_the_node_shuts_d
 #[test]
 fn a_task_that_waits_for_its_node_stays_on_an_unfit_one() {
     let (mut world, task, node) = one_replica(&with_label(1, "a", "shoal.on-node-loss", "wait"));
-    set_unfit(&mut world, node, Some(ImpairmentKind::DiskFailed));
+    set_unfit(&mut world, node, Some(UnfitnessKind::DiskFailed));
     world.settle();
     assert_eq!(current_ids(&world), [task]);
 }
@@ -101,7 +101,7 @@ fn a_full_disk_takes_jobs_and_nothing_else() {
     let job = r#"{"Name":"web","TaskTemplate":{"ContainerSpec":{"Image":"a"}},"Mode":{"ReplicatedJob":{}}}"#;
     for (spec, is_placed) in [(job, true), (&spec(1, "a", ""), false)] {
         let mut world = World::new(1, spec);
-        set_unfit(&mut world, 1, Some(ImpairmentKind::DiskFull));
+        set_unfit(&mut world, 1, Some(UnfitnessKind::DiskFull));
         world.plan();
         assert_eq!(world.current()[0].1.node.is_some(), is_placed, "{spec}");
     }

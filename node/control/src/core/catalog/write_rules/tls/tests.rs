@@ -149,7 +149,7 @@ fn labels_from_before_the_upgrade_break_neither_their_service_nor_a_published_po
 }
 
 #[test]
-fn only_front_doors_open_ports_and_get_keys() {
+fn only_ingress_nodes_open_ports_and_get_keys() {
     let (mut store, _) = with_certificate();
     let (site, id) = table(&store, 2).keys.wanted["a.test"];
     assert!(authorize_key(&store, &table(&store, 1), NodeId(2), TlsRecord::ROOT, 1).is_err());

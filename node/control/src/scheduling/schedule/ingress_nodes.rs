@@ -62,7 +62,7 @@ impl Trigger {
             .filter(|(_, _, spec)| spec.labels.contains_key(ON) && !is_suspended(spec.mode.kind()))
             .filter_map(|(id, job, _)| Some((id, job, job.runs.as_ref()?)))
             .collect();
-        if jobs.is_empty() || store.level() < Level::FRONT_DOORS {
+        if jobs.is_empty() || store.level() < Level::INGRESS_NODES {
             *self = Self::default();
             return Vec::new();
         }
@@ -75,12 +75,12 @@ impl Trigger {
 
         let mut writes = Vec::new();
         for (id, job, runs) in jobs {
-            let addresses = self.settled(&job.front_doors, now);
+            let addresses = self.settled(&job.ingress_nodes, now);
             if addresses.is_empty() || runs.active().is_some() {
                 continue;
             }
 
-            let cause = if addresses != job.front_doors {
+            let cause = if addresses != job.ingress_nodes {
                 "the ingress nodes have changed"
             } else if job.run_index() < job.index {
                 // Both are positions in the catalog: the spec was written after the last run, or there was no run.
@@ -91,7 +91,7 @@ impl Trigger {
                 continue;
             };
             info!(service = %id, ?addresses, cause, "running a job that follows the ingress nodes");
-            writes.push(Write::RunForFrontDoors { id, addresses });
+            writes.push(Write::RunForIngressNodes { id, addresses });
         }
         writes
     }
@@ -139,7 +139,7 @@ impl Retry {
 /// Returns the state of each address of the ingress nodes. A node that cannot open port 80 or 443 counts as down.
 fn states(store: &Store, health: impl Fn(NodeId) -> Health) -> BTreeMap<IpAddr, State> {
     let mut states = BTreeMap::new();
-    for (node, address) in addresses::of_front_doors(store) {
+    for (node, address) in addresses::of_ingress_nodes(store) {
         let lacks_port = store.node_status(node).is_some_and(|status| {
             status.port_errors.contains_key(&HTTP_PORT)
                 || status.port_errors.contains_key(&HTTPS_PORT)

@@ -38,7 +38,7 @@ pub enum Answer {
     Waiting {
         /// The node.
         node: NodeId,
-        /// What [`Founding::found`] returns there.
+        /// What [`Bootstrap::found`] returns there.
         found: BTreeSet<NodeId>,
         /// True if the node has `bootstrap-expect`.
         may_found: bool,
@@ -120,7 +120,7 @@ pub enum Wait {
 
 /// A peer's search for its cluster.
 #[derive(Debug)]
-pub struct Founding {
+pub struct Bootstrap {
     me: NodeId,
     /// The value of `bootstrap-expect`; `None` if this node only joins.
     expected: Option<usize>,
@@ -133,7 +133,7 @@ pub struct Founding {
     found: BTreeSet<NodeId>,
 }
 
-impl Founding {
+impl Bootstrap {
     /// Begins the search of the node `me`.
     pub fn new(me: NodeId, expected: Option<usize>, now: Time) -> Self {
         Self {
@@ -296,7 +296,11 @@ mod tests {
     enum Machine {
         Off(Option<usize>),
         /// In a round, with the addresses that it has yet to ask.
-        Seeking(Box<Founding>, Vec<SocketAddr>, BTreeMap<SocketAddr, Answer>),
+        Seeking(
+            Box<Bootstrap>,
+            Vec<SocketAddr>,
+            BTreeMap<SocketAddr, Answer>,
+        ),
         Member(usize),
     }
 
@@ -336,15 +340,16 @@ mod tests {
                     // The first machine always has `bootstrap-expect`.
                     let may_found = at == 0 || self.random.random_bool(0.7);
                     let expected = may_found.then_some(self.expected);
-                    let founding = Founding::new(NodeId(self.random.random()), expected, self.now);
-                    self.begin_round(Box::new(founding))
+                    let bootstrap =
+                        Bootstrap::new(NodeId(self.random.random()), expected, self.now);
+                    self.begin_round(Box::new(bootstrap))
                 }
-                Machine::Seeking(mut founding, mut left, mut answers) => match left.pop() {
-                    None if founding.end_round(&answers, self.now).is_ok() => {
+                Machine::Seeking(mut bootstrap, mut left, mut answers) => match left.pop() {
+                    None if bootstrap.end_round(&answers, self.now).is_ok() => {
                         self.clusters += 1;
                         Machine::Member(self.clusters)
                     }
-                    None => self.begin_round(founding),
+                    None => self.begin_round(bootstrap),
                     Some(asked) => {
                         let other = (0..8).find(|other| address(*other) == asked).unwrap();
                         let answer = match &self.machines[other] {
@@ -363,15 +368,15 @@ mod tests {
                             }
                         };
                         answers.insert(asked, answer);
-                        Machine::Seeking(founding, left, answers)
+                        Machine::Seeking(bootstrap, left, answers)
                     }
                 },
             };
         }
 
-        fn begin_round(&self, mut founding: Box<Founding>) -> Machine {
-            let left = founding.begin_round(self.seeds.iter().copied().map(address), self.now);
-            Machine::Seeking(founding, Vec::from_iter(left), BTreeMap::new())
+        fn begin_round(&self, mut bootstrap: Box<Bootstrap>) -> Machine {
+            let left = bootstrap.begin_round(self.seeds.iter().copied().map(address), self.now);
+            Machine::Seeking(bootstrap, Vec::from_iter(left), BTreeMap::new())
         }
 
         fn cluster_of(&self, at: usize) -> Option<usize> {
@@ -428,10 +433,10 @@ mod tests {
     }
 
     /// Runs a round of a node at the first of two seeds.
-    fn round(founding: &mut Founding, other: Answer, now: Time) -> Result<(), Wait> {
-        founding.begin_round([address(1), address(2)], now);
+    fn round(bootstrap: &mut Bootstrap, other: Answer, now: Time) -> Result<(), Wait> {
+        bootstrap.begin_round([address(1), address(2)], now);
         let answers = BTreeMap::from([(address(1), Answer::Me), (address(2), other)]);
-        founding.end_round(&answers, now)
+        bootstrap.end_round(&answers, now)
     }
 
     #[test]
@@ -471,9 +476,9 @@ mod tests {
                 Err(Wait::Seed { address, reason }),
             ),
         ] {
-            let mut founding = Founding::new(NodeId(5), expected, Time(0));
+            let mut bootstrap = Bootstrap::new(NodeId(5), expected, Time(0));
             assert_eq!(
-                round(&mut founding, answer.clone(), LATER),
+                round(&mut bootstrap, answer.clone(), LATER),
                 want,
                 "{answer:?}"
             );
@@ -483,34 +488,34 @@ mod tests {
     #[test]
     fn no_cluster_is_created_while_a_member_of_another_calls() {
         let other = || waiting(6, &[5, 6], true);
-        let mut founding = Founding::new(NodeId(5), Some(2), Time(0));
+        let mut bootstrap = Bootstrap::new(NodeId(5), Some(2), Time(0));
         assert_eq!(
-            round(&mut founding, other(), Time(5_300)),
+            round(&mut bootstrap, other(), Time(5_300)),
             Err(Wait::Listening)
         );
 
-        founding.on_member(address(4), Time(5_400));
+        bootstrap.on_member(address(4), Time(5_400));
         assert!(
-            founding.found().is_empty(),
+            bootstrap.found().is_empty(),
             "the other seeds have to wait too"
         );
-        assert!(founding.begin_round([], LATER).contains(&address(4)));
+        assert!(bootstrap.begin_round([], LATER).contains(&address(4)));
         let called = Err(Wait::Member {
             address: address(4),
         });
-        assert_eq!(round(&mut founding, other(), Time(35_000)), called);
-        assert!(founding.found().is_empty());
+        assert_eq!(round(&mut bootstrap, other(), Time(35_000)), called);
+        assert!(bootstrap.found().is_empty());
 
-        assert_eq!(round(&mut founding, other(), Time(36_000)), Ok(()));
+        assert_eq!(round(&mut bootstrap, other(), Time(36_000)), Ok(()));
     }
 
     #[test]
     fn an_address_that_leaves_the_seeds_is_asked_for_another_minute() {
-        let mut founding = Founding::new(NodeId(1), Some(2), Time(0));
-        founding.begin_round([address(1), address(2)], Time(0));
-        assert_eq!(founding.begin_round([address(1)], Time(59_000)).len(), 2);
+        let mut bootstrap = Bootstrap::new(NodeId(1), Some(2), Time(0));
+        bootstrap.begin_round([address(1), address(2)], Time(0));
+        assert_eq!(bootstrap.begin_round([address(1)], Time(59_000)).len(), 2);
         assert_eq!(
-            founding.begin_round([address(1)], Time(60_000)),
+            bootstrap.begin_round([address(1)], Time(60_000)),
             BTreeSet::from([address(1)])
         );
     }

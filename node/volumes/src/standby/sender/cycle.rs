@@ -47,7 +47,7 @@ const UNFROZEN_TIMEOUT: Duration = Duration::from_secs(3600);
 
 const SPOOL_BUFFER_BYTES: usize = 1 << 20;
 
-pub(super) struct Round {
+pub(super) struct Cycle {
     pub(super) node: Arc<Standby>,
     pub(super) runtime: Handle,
     pub(super) standby: NodeId,
@@ -82,7 +82,7 @@ fn open_spool(data: &Path) -> io::Result<File> {
     Ok(memfd_create("spool", MemfdFlags::CLOEXEC)?.into())
 }
 
-impl Round {
+impl Cycle {
     pub(super) fn send_size(&self, out: &FrameWriter) -> io::Result<()> {
         let mut bytes = 0;
         for source in &self.sources {
@@ -106,11 +106,11 @@ impl Round {
         };
 
         let sequence = self.next_sequence()?;
-        let round = rand::random();
+        let cycle = rand::random();
 
         // The standby may ask again as soon as it has the commit, so the sources are dropped before it is sent.
         for (volume, mut source) in self.sources.into_iter().enumerate() {
-            source.remember(round);
+            source.remember(cycle);
             if self.level >= Level::CHECKED_STANDBY {
                 let json = serde_json::to_vec(&source.next_sample())?;
                 out.segment(&Message::Sample { volume }, |out| out.write_all(&json))?;
@@ -119,7 +119,7 @@ impl Round {
 
         out.message(&Message::Commit(Commit {
             sequence,
-            round,
+            cycle,
             taken_after: moment.at - self.requested,
             pause: moment.pause,
         }))
@@ -127,10 +127,10 @@ impl Round {
 
     /// Returns true if the standby's copies are all from the same cycle, and still equal their volumes.
     fn is_unchanged(&self) -> bool {
-        let round = self.sources[0].wanted.round;
+        let cycle = self.sources[0].wanted.cycle;
         self.sources
             .iter()
-            .all(|source| source.sent.is_consistent && source.wanted.round == round)
+            .all(|source| source.sent.is_consistent && source.wanted.cycle == cycle)
     }
 
     fn send_live_changes(&mut self, open: &mut OpenFiles, out: &FrameWriter) -> io::Result<()> {
@@ -166,14 +166,14 @@ impl Round {
             return Ok(());
         }
 
-        let round = rand::random();
+        let cycle = rand::random();
         let mut bytes = 0;
         for source in &mut self.sources {
             source.sent.is_consistent = false;
-            source.remember(round);
+            source.remember(cycle);
             bytes += source.sent.snapshot.bytes;
         }
-        out.message(&Message::Checkpoint { round, bytes })
+        out.message(&Message::Checkpoint { cycle, bytes })
     }
 
     fn send_last_changes(&mut self, open: OpenFiles, out: &FrameWriter) -> io::Result<Moment> {

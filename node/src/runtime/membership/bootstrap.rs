@@ -1,5 +1,5 @@
 //! Searches a peer's seeds for its cluster, and responds to the other peers that do the same. The search ends when it
-//! has a join token, or when [`shoal_control::membership::founding`] decides that this node bootstraps the cluster.
+//! has a join token, or when [`shoal_control::membership::bootstrap`] decides that this node bootstraps the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use shoal_control::membership::founding::{Answer, Founding};
+use shoal_control::membership::bootstrap::{Answer, Bootstrap};
 use shoal_identity::PeerSecret;
 use shoal_protocol::NodeId;
 use shoal_protocol::token::JoinToken;
@@ -70,7 +70,7 @@ pub(super) struct Search<'a> {
 
 /// The side of a search that responds to other nodes.
 struct Responder<'a> {
-    founding: Founding,
+    bootstrap: Bootstrap,
     may_found: bool,
     /// The cluster secret of this round; `None` if its file could not be read.
     secret: Option<PeerSecret>,
@@ -86,7 +86,7 @@ impl Search<'_> {
     ) -> Found {
         let expected = self.peer.expected;
         let mut responder = Responder {
-            founding: Founding::new(me, expected, clock::now().time),
+            bootstrap: Bootstrap::new(me, expected, clock::now().time),
             may_found: expected.is_some(),
             secret: None,
             events,
@@ -117,13 +117,13 @@ impl Search<'_> {
         };
         // Repeated in each round, so that a node that has seen its cluster never bootstraps another.
         if let Some(manager) = self.peer.last_manager {
-            responder.founding.on_member(manager, clock::now().time);
+            responder.bootstrap.on_member(manager, clock::now().time);
         }
 
         // Interfaces may come up after the daemon, so they are read in each round too.
         let machine = machine::addresses();
         let (resolved, unresolved) = responder.respond_during(self.resolve(&machine)).await;
-        let addresses = responder.founding.begin_round(resolved, clock::now().time);
+        let addresses = responder.bootstrap.begin_round(resolved, clock::now().time);
         let asked = self.ask_all(addresses, &secret, &machine);
         let mut answers = responder.respond_during(asked).await?;
 
@@ -131,11 +131,11 @@ impl Search<'_> {
         if unresolved.is_some() {
             answers.clear();
         }
-        if let Err(wait) = responder.founding.end_round(&answers, clock::now().time) {
+        if let Err(wait) = responder.bootstrap.end_round(&answers, clock::now().time) {
             return Continue(unresolved.unwrap_or_else(|| wait.to_string()));
         }
 
-        let founders = responder.founding.found().len();
+        let founders = responder.bootstrap.found().len();
         tracing::info!(founders, "no seed is in a cluster; creating one");
 
         // The route to this seed decides which address the node advertises. A seed on loopback says nothing about how
@@ -273,13 +273,13 @@ impl Responder<'_> {
 
     fn handle(&mut self, event: TransportEvent) {
         if let TransportEvent::MemberCalled { address } = event {
-            return self.founding.on_member(address, clock::now().time);
+            return self.bootstrap.on_member(address, clock::now().time);
         }
         let TransportEvent::Peer { request, reply } = event else {
             return;
         };
 
-        let found = self.founding.found().clone();
+        let found = self.bootstrap.found().clone();
         let response = match &self.secret {
             Some(secret) if self.may_found => request.answer(secret, Standing::Waiting(found)),
             Some(secret) => request.answer(secret, Standing::JoinsOnly(found)),

@@ -1,4 +1,4 @@
-//! Runs the trial of each new task of a guarded update: probes it, and passes the evidence to its [`Judge`].
+//! Runs the canary check of each new task of a guarded update: probes it, and passes the evidence to its [`Judge`].
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
@@ -23,12 +23,12 @@ use crate::table::{Endpoint, Route};
 use crate::worker::{Shared, Worker};
 
 /// Time for which the old tasks are recalled from reserve when a new task is in doubt. It outlasts the longest
-/// iteration of a trial.
+/// iteration of a check.
 const RECALL_TIME: Duration = SLOW_RESPONSE.saturating_mul(3);
 
-/// The trials in progress.
+/// The checks in progress.
 #[derive(Default)]
-pub(crate) struct Trials(HashMap<UpstreamKey, Handle>);
+pub(crate) struct CanaryChecks(HashMap<UpstreamKey, Handle>);
 
 struct Handle {
     backend: Arc<Upstream>,
@@ -37,17 +37,17 @@ struct Handle {
     _task: AbortOnDropHandle<()>,
 }
 
-impl Trials {
-    /// Starts and ends trials, so that there is one for each backend that the table has on trial.
+impl CanaryChecks {
+    /// Starts and ends checks, so that there is one for each canary in the table.
     pub(crate) fn follow(&mut self, router: &Router, worker: &Worker) {
-        self.0.retain(|key, _| router.trials.contains_key(key));
+        self.0.retain(|key, _| router.canaries.contains_key(key));
 
-        for (key, route) in &router.trials {
+        for (key, route) in &router.canaries {
             if self.0.contains_key(key) {
                 continue;
             }
 
-            let trial = Trial {
+            let canary = CanaryCheck {
                 shared: worker.shared.clone(),
                 backend: router.upstreams[key].clone(),
                 judge: Judge::new(route.metrics.is_failing()),
@@ -57,23 +57,23 @@ impl Trials {
                 old_probes: 0,
             };
             let handle = Handle {
-                backend: trial.backend.clone(),
-                started: trial.started,
-                verdict: trial.verdict.clone(),
-                _task: AbortOnDropHandle::new(worker.runtime.spawn(trial.run())),
+                backend: canary.backend.clone(),
+                started: canary.started,
+                verdict: canary.verdict.clone(),
+                _task: AbortOnDropHandle::new(worker.runtime.spawn(canary.run())),
             };
             self.0.insert(key.clone(), handle);
         }
     }
 
-    /// Returns the verdict on each task: failures first, and then the most recent trials first.
+    /// Returns the verdict on each task: failures first, and then the most recent checks first.
     pub(crate) fn verdicts(&self) -> Vec<(u128, Verdict)> {
         let mut by_task: BTreeMap<u128, (Verdict, Instant)> = BTreeMap::new();
         for handle in self.0.values() {
             let Some(verdict) = handle.verdict.lock().clone() else {
                 continue;
             };
-            // Each port of a task has its own trial, and the task passes only once all of them have.
+            // Each port of a task has its own check, and the task passes only once all of them have.
             if verdict == Verdict::Passed && self.has_undecided_port(handle.backend.endpoint.task) {
                 continue;
             }
@@ -100,7 +100,7 @@ impl Trials {
     }
 }
 
-struct Trial {
+struct CanaryCheck {
     shared: Arc<Shared>,
     backend: Arc<Upstream>,
     judge: Judge,
@@ -113,14 +113,14 @@ struct Trial {
     old_probes: usize,
 }
 
-impl Trial {
+impl CanaryCheck {
     async fn run(mut self) {
         while !matches!(self.judge.verdict(), Some(Verdict::Failed(_))) {
             let route = self
                 .shared
                 .router
                 .borrow()
-                .trials
+                .canaries
                 .get(&self.backend.key())
                 .cloned();
             let Some(route) = route else { return };

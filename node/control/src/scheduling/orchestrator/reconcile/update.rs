@@ -103,6 +103,9 @@ impl Reconciler<'_, '_> {
         if self.node_takes_no_tasks(name) {
             return Phase::Pending; // it is updated once its node accepts tasks again
         }
+        if self.is_abandoned(task) && self.is_stopping(slot) {
+            return Phase::Replacing; // its successor follows once the other task has ended
+        }
         if !self.desired.matches(task) {
             let running = state == Some(TaskState::Running);
             let was_refused = self.rejected_task(slot).is_some();

@@ -90,3 +90,20 @@ fn reasons_leave_with_the_history() {
     let slot = &world.slots[&SlotName::Replica(1)];
     assert_eq!(slot.reasons.len(), slot.tasks.len() - 1);
 }
+
+#[test]
+fn an_update_leaves_the_other_replica_alone_while_a_lost_one_is_replaced() {
+    let mut world = World::new(3, &spec(2, "a", ""));
+    world.settle();
+    let lost = world.current()[0].1.node.unwrap();
+    world.set_failed(lost.0, true);
+    world.plan();
+
+    let before = world.slots[&SlotName::Replica(2)].clone();
+    world.set(&spec(2, "b", ""));
+    world.plan();
+    assert_eq!(world.slots[&SlotName::Replica(2)], before);
+
+    world.settle_and_wait(10);
+    assert_eq!(world.images(), ["b", "b"]);
+}

@@ -7,7 +7,7 @@ use crate::suite::{assert_covered, replayed_seed};
 /// Bugs that are not fixed yet, each with a seed that shows it. docs/reliability.md describes them.
 const KNOWN_BUGS: [(Invariant, u64); 2] = [
     (Invariant::BadReleaseFailsDuringOutage, 52),
-    (Invariant::RestoreIsKept, 145),
+    (Invariant::RestoreIsKept, 319),
 ];
 
 #[test]

@@ -62,6 +62,7 @@ impl Reconciler<'_, '_> {
 
         if let Some(&passed) = self.observations.passed.get(&task.id)
             && self.is_due(passed + guard.canary_period)
+            && self.is_report_current(task)
         {
             self.observations.proven_update = self.desired.update;
         }

@@ -37,9 +37,6 @@ impl Reconciler<'_, '_> {
             let (Some(clock), Some(report)) = (clock, self.report(task)) else {
                 continue;
             };
-            if !self.is_report_current(task) {
-                continue;
-            }
 
             let since = now - clock.since(report.since);
             if report.state == TaskState::Starting {
@@ -89,6 +86,8 @@ impl Reconciler<'_, '_> {
 
         if state == TaskState::Running {
             self.observations.running.entry(task.id).or_insert(now);
+        } else if state < TaskState::Running {
+            self.observations.running.remove(&task.id); // it starts again after a reboot
         }
         self.observe_canary(task, state);
         // Later plans see the same report again, but each end must be counted only once.

@@ -127,6 +127,12 @@ impl Reconciler<'_, '_> {
             Some(state) if self.has_attempts_left(name, slot, position, state) => Phase::Replacing,
             Some(state) if state.is_terminal() => Phase::Settled,
             Some(TaskState::Running) if self.is_being_proved(slot, task) => Phase::Replacing,
+            // It may have crashed since its node fell silent.
+            Some(TaskState::Running)
+                if self.desired.is_updated(task) && !self.is_report_current(task) =>
+            {
+                Phase::Replacing
+            }
             Some(TaskState::Running) => {
                 let since = self.observations.running.get(&task.id).copied();
                 Phase::Running {

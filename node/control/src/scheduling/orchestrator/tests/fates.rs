@@ -107,3 +107,24 @@ fn an_update_leaves_the_other_replica_alone_while_a_lost_one_is_replaced() {
     world.settle_and_wait(10);
     assert_eq!(world.images(), ["b", "b"]);
 }
+
+#[test]
+fn an_update_does_not_complete_on_the_last_report_of_a_silent_node() {
+    for (has_crashed, want) in [(false, UpdateState::Completed), (true, UpdateState::Paused)] {
+        let (mut world, _, node) = with_one_task();
+        world.set(&spec(1, "b", ""));
+        world.settle();
+
+        world.cluster.nodes.get_mut(&NodeId(node)).unwrap().ready = false;
+        world.pass(Duration::from_secs(20));
+        world.settle();
+        assert_eq!(world.update_state(), Some(UpdateState::Updating));
+
+        if has_crashed {
+            world.end(1, TaskState::Failed, "exit 1");
+        }
+        world.cluster.nodes.get_mut(&NodeId(node)).unwrap().ready = true;
+        world.settle();
+        assert_eq!(world.update_state(), Some(want));
+    }
+}

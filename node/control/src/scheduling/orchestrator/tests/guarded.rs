@@ -224,15 +224,17 @@ fn the_start_timeout_continues_under_each_new_lease_holder() {
 }
 
 #[test]
-fn a_new_lease_holder_does_not_count_the_time_for_which_the_canary_was_out_of_sight() {
+fn a_canary_is_not_proven_while_its_node_is_silent() {
     let mut world = with_canary(1);
     world.judge(&Verdict::Passed);
     let node = world.current()[0].1.node.unwrap();
     world.cluster.nodes.get_mut(&node).unwrap().suspect = true;
-
-    world.memory = Observations::default();
     world.after(60);
     assert_eq!(world.images(), ["b", "a"]);
+
+    world.cluster.nodes.get_mut(&node).unwrap().suspect = false;
+    world.settle();
+    assert_eq!(world.update_state(), Some(UpdateState::Completed));
 }
 
 #[test]

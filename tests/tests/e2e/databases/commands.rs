@@ -267,16 +267,20 @@ fn keep_image_volume(lab: &Lab) -> Result<()> {
     shop.write()?;
 
     home.crash()?;
+    shop.wait_for_text("service ps shop_db", "waiting for its node until")?;
+
+    // A drain ends the wait, as its timeout would.
+    shop.ok(&format!("node update --availability drain n{}", home.index))?;
     let other = lab.node(5 - home.index);
     wait_until("it leaves the dead node", WAIT, || {
         Ok(!other.tasks().is_empty())
-    })
-    .map(drop)
+    })?;
+    shop.wait_for_text("status", "without the data that it left in volume")
 }
 
 #[test]
 #[ignore = "needs root"]
-fn the_volume_of_an_image_outlives_its_task_but_holds_no_service_on_a_dead_node() -> Result<()> {
+fn the_volume_of_an_image_outlives_its_task_and_is_reported_if_it_is_left_behind() -> Result<()> {
     let cluster = one_manager(3)?;
     check(&cluster, keep_image_volume(&cluster))
 }

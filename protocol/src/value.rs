@@ -698,7 +698,7 @@ mod round_trip {
         // The last field is there only if it says something.
         let status = NodeStatus {
             hostname: "n1".to_owned(),
-            verdicts: [(crate::TaskId(1), Verdict::Passed)].into(),
+            nonempty_image_volumes: ["db".to_owned()].into(),
             ..NodeStatus::default()
         };
         let status = Value::NodeStatus(status);

@@ -54,12 +54,18 @@ fn the_wait_depends_on_the_files_unless_a_label_sets_it() {
 }
 
 #[test]
-fn a_drain_ends_the_wait() {
-    let mut world = with_image_volume(true, "");
-    world.set_failed(2, true);
-    world.settle();
+fn a_drain_ends_the_wait_unless_a_label_asks_for_it() {
+    for (labels, want) in [("", true), (r#","shoal.on-node-loss":"wait""#, false)] {
+        let mut world = with_image_volume(true, labels);
+        world.set_failed(2, true);
+        world.settle();
 
-    world.set_availability(2, Availability::Drain);
-    world.settle();
-    assert_eq!(world.nodes_used(), [1]);
+        world.set_availability(2, Availability::Drain);
+        world.settle();
+        let has_started = world
+            .current()
+            .iter()
+            .any(|(_, task)| task.node == Some(NodeId(1)) && task.desired == TaskState::Running);
+        assert_eq!(has_started, want, "{labels}");
+    }
 }

@@ -7,6 +7,7 @@ use std::fs;
 use anyhow::{Context, Result, ensure};
 use rand::RngExt;
 use rustix::process::{Pid, Signal, kill_process};
+use shoal_protocol::docker_api::KnownVolume;
 use shoal_tests::lab::{Driver, Lab, Node};
 use shoal_tests::shoal::Output;
 use shoal_tests::wait::wait_until;
@@ -38,11 +39,13 @@ impl<'a> Shop<'a> {
         };
         shop.deploy("shop", "{name: db}")?.success()?;
         shop.write()?;
-        wait_until("the cluster remembers the volume", WAIT, || {
-            let socket = lab.node(1).socket();
-            let known = http::unix(&socket, "GET", "/shoal/data", "", WAIT)?;
-            Ok(String::from_utf8_lossy(&known.body).contains("shop_db"))
-        })?;
+        for node in lab.nodes() {
+            wait_until("the node has the record of the volume", WAIT, || {
+                let response = http::unix(&node.socket(), "GET", "/shoal/data", "", WAIT)?;
+                let known: Vec<KnownVolume> = serde_json::from_slice(&response.body)?;
+                Ok(known.iter().any(|volume| volume.services == ["shop_db"]))
+            })?;
+        }
         Ok(shop)
     }
 

@@ -65,6 +65,8 @@ pub(crate) fn of_service<'a>(
         && let Some(object) = store.service(service)
     {
         assign_roles(&mut endpoints, object.update_index(), &verdicts);
+    } else if let Some(template) = guard::restored_template(service, store) {
+        hold_rejected(&mut endpoints, &template);
     }
     endpoints
 }
@@ -129,8 +131,21 @@ fn assign_roles(endpoints: &mut [Endpoint<'_>], update: u64, verdicts: &Verdicts
             Some(_) | None => endpoint.role = Role::Held,
         }
     }
+    ensure_served(endpoints);
+}
 
-    // A doubtful response is better than none.
+/// Holds the tasks that a rollback to `template` has yet to replace.
+fn hold_rejected(endpoints: &mut [Endpoint<'_>], template: &str) {
+    for endpoint in endpoints.iter_mut() {
+        if !endpoint.task.template.matches(template) {
+            endpoint.role = Role::Held;
+        }
+    }
+    ensure_served(endpoints);
+}
+
+/// Lets all tasks serve if no reachable one does. A doubtful response is better than none.
+fn ensure_served(endpoints: &mut [Endpoint<'_>]) {
     let is_served = endpoints
         .iter()
         .any(|endpoint| endpoint.role == Role::Serving && endpoint.is_reachable());
@@ -154,6 +169,11 @@ mod tests {
 
     /// Returns the roles of tasks, each given by its slot, version and readiness. The new task has the verdict.
     fn roles(given: &[(u32, u64, Readiness)], verdict: Option<Verdict>) -> Vec<Role> {
+        let verdicts = Verdicts::from_iter(verdict.map(|verdict| (TaskId(NEW.into()), verdict)));
+        roles_by(given, |endpoints| assign_roles(endpoints, NEW, &verdicts))
+    }
+
+    fn roles_by(given: &[(u32, u64, Readiness)], rule: impl Fn(&mut [Endpoint<'_>])) -> Vec<Role> {
         let report = TaskReport {
             service: ServiceId(1),
             slot: SlotName::Replica(1),
@@ -172,6 +192,7 @@ mod tests {
         let [old, new] = [OLD, NEW].map(|index| SlotTask {
             id: TaskId(index.into()),
             index,
+            template: format!("v{index}").into(),
             ..SlotTask::default()
         });
 
@@ -189,8 +210,7 @@ mod tests {
             });
         }
 
-        let verdicts = Verdicts::from_iter(verdict.map(|verdict| (new.id, verdict)));
-        assign_roles(&mut endpoints, NEW, &verdicts);
+        rule(&mut endpoints);
         endpoints.iter().map(|endpoint| endpoint.role).collect()
     }
 
@@ -224,6 +244,19 @@ mod tests {
         assert_eq!(
             roles(&[(1, NEW, Healthy), (2, OLD, Healthy)], None),
             [Held, Serving]
+        );
+    }
+
+    #[test]
+    fn a_rejected_task_is_held_during_the_rollback_unless_it_is_the_only_one() {
+        let tasks = [(1, NEW, Healthy), (2, OLD, Healthy)];
+        assert_eq!(
+            roles_by(&tasks, |all| hold_rejected(all, "v1")),
+            [Held, Serving]
+        );
+        assert_eq!(
+            roles_by(&tasks[..1], |all| hold_rejected(all, "v1")),
+            [Serving]
         );
     }
 

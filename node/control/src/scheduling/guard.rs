@@ -57,3 +57,16 @@ pub(crate) fn is_judging(service: ServiceId, store: &Store) -> bool {
         && spec.guard().is_some()
         && !routes_of(spec, store).is_empty()
 }
+
+/// Returns the template that a guarded service returns to, while it is rolled back from a version that never completed
+/// its update.
+pub(crate) fn restored_template(service: ServiceId, store: &Store) -> Option<String> {
+    let (object, spec) = (store.service(service)?, store.service_spec(service)?);
+    let progress = object.progress_of_update(store.progress(service));
+    let is_under_way =
+        progress.is_none_or(|progress| progress.state == UpdateState::RollbackStarted);
+
+    // A version that had completed would have become the previous spec.
+    let is_rejected = object.rolled_back && object.previous_spec.is_none();
+    (is_rejected && is_under_way && spec.is_guarded()).then(|| spec.template().to_json())
+}

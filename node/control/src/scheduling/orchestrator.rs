@@ -34,7 +34,7 @@ mod fate;
 mod observations;
 mod reconcile;
 pub mod restart_policy;
-mod slot;
+pub(super) mod slot;
 mod stored;
 mod task_state;
 mod usage;

@@ -64,8 +64,11 @@ pub enum Reason {
     #[error("cancelled: the original task serves again")]
     Cancelled,
     /// It could have stayed after all, but that was known too late.
-    #[error("its successor has taken over")]
+    #[error("its replacement had already begun")]
     Overtaken,
+    /// It was out of service while the cluster had no quorum.
+    #[error("a provisional task took its place")]
+    Provisional,
     /// Its slot is removed.
     #[error("its service was scaled down or removed")]
     Surplus,
@@ -87,6 +90,7 @@ impl Reason {
                 | Self::NodeLost
                 | Self::Evicted(_)
                 | Self::Cancelled
+                | Self::Provisional
         )
     }
 }

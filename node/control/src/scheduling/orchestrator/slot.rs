@@ -42,7 +42,7 @@ pub(super) fn head(slot: &Slot) -> Option<usize> {
 }
 
 /// Returns the positions of the tasks that should run, starting at `first`.
-pub(super) fn current_positions(slot: &Slot, first: usize) -> Vec<usize> {
+pub(crate) fn current_positions(slot: &Slot, first: usize) -> Vec<usize> {
     (first..slot.tasks.len())
         .filter(|position| should_run(&slot.tasks[*position]))
         .collect()
@@ -60,8 +60,8 @@ pub(super) fn is_live(slot: &Slot) -> bool {
         .any(|task| task.desired != TaskState::Remove)
 }
 
-/// Tells a task to stop, and records why. It stays in the slot as history. No plan stops a task in any other way.
-pub(super) fn stop(
+/// Tells a task to stop, and records why. It stays in the slot as history. Nothing stops a task in any other way.
+pub(crate) fn stop(
     slot: &mut Slot,
     position: usize,
     last_seen: Option<TaskState>,
@@ -86,7 +86,7 @@ pub(super) fn stop(
 }
 
 /// Drops the stopped tasks that never had a node, which are of no use as history.
-pub(super) fn forget_unplaced(slot: &mut Slot) {
+pub(crate) fn forget_unplaced(slot: &mut Slot) {
     slot.tasks
         .retain(|task| should_run(task) || task.node.is_some());
 }

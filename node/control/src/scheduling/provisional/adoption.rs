@@ -5,6 +5,8 @@ use shoal_protocol::record::SlotName;
 use shoal_protocol::value::{SLOT_TASKS_MAX, Slot, SlotTask};
 use shoal_protocol::{ServiceId, TaskState};
 
+use crate::scheduling::orchestrator::Reason;
+use crate::scheduling::orchestrator::slot::{current_positions, forget_unplaced, stop};
 use crate::scheduling::scheduler::Cluster;
 use crate::state::store::{ProvisionalEntry, Store};
 
@@ -51,16 +53,11 @@ fn adopt_into(
         .min_by_key(|provisional| provisional.node)?;
 
     let mut slot = slot.clone();
-    // A task that still waits for a node has no container to stop, so it is dropped.
-    slot.tasks
-        .retain(|task| task.node.is_some() || task.desired > TaskState::Running);
-    for task in &mut slot.tasks {
-        if task.desired <= TaskState::Running {
-            task.last_seen = reported_state(store, task);
-            task.desired = TaskState::Shutdown;
-            "a provisional task took its place".clone_into(&mut task.note);
-        }
+    for position in current_positions(&slot, 0) {
+        let last_seen = reported_state(store, &slot.tasks[position]);
+        stop(&mut slot, position, last_seen, Reason::Provisional);
     }
+    forget_unplaced(&mut slot);
     provisional.insert_into(&mut slot);
     slot.tasks.truncate(SLOT_TASKS_MAX);
 

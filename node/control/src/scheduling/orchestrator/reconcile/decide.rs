@@ -89,7 +89,10 @@ impl Reconciler<'_, '_> {
         }
 
         let is_running = self.state(task) == Some(TaskState::Running);
-        let has_guard = self.guard.is_some() && self.serves(task) && !self.desired.is_updated(task);
+        let has_guard = self.guard.is_some()
+            && !self.desired.rolled_back
+            && self.runs(task)
+            && !self.desired.is_updated(task);
         let overlap = if has_guard {
             Stage::Proven
         } else {
@@ -155,15 +158,17 @@ impl Reconciler<'_, '_> {
         if successor.node.is_none() {
             return self.reason_to_replace(original).is_none();
         }
-        if self.mode.is_job() || !self.serves(original) {
+        if self.mode.is_job() || !self.runs(original) {
             return false;
         }
 
         let is_current = self.desired.matches(original);
+        let may_stay = self.eviction(original).is_none();
         if is_held_back(successor) {
-            return is_current;
+            return is_current && may_stay;
         }
-        // Of two outdated tasks, a guard prefers the one that is known to work.
+        // Of two outdated tasks, a guard prefers the one that is known to work. If that is evicted, it gets another
+        // successor.
         if !self.desired.matches(successor) && (is_current || self.guard.is_some()) {
             return true;
         }
@@ -171,7 +176,7 @@ impl Reconciler<'_, '_> {
         // What remains is a false alarm. An outdated original is updated again later in stop-first order; with
         // start-first, the successor already is that update.
         let is_update = !is_current && (self.starts_first || self.has_one_writer);
-        !is_update && !self.serves(successor) && self.is_report_current(original)
+        may_stay && !is_update && !self.serves(successor) && self.is_report_current(original)
     }
 
     /// Returns whether the task of a lost node could serve again if the node has only stalled.
@@ -186,10 +191,14 @@ impl Reconciler<'_, '_> {
             && !self.data_class(task).moves_on(Event::FalseAlarm)
     }
 
-    /// Returns whether a task should run, does run, and does not have to leave its node.
+    /// Returns whether a task should run, and does run on a node that is not given up.
+    fn runs(&self, task: &SlotTask) -> bool {
+        should_run(task) && self.state(task) == Some(TaskState::Running) && !self.is_abandoned(task)
+    }
+
+    /// Returns whether a task runs, and does not have to leave its node.
     pub(super) fn serves(&self, task: &SlotTask) -> bool {
-        let runs = self.state(task) == Some(TaskState::Running) && !self.is_abandoned(task);
-        should_run(task) && runs && self.eviction(task).is_none()
+        self.runs(task) && self.eviction(task).is_none()
     }
 
     /// Returns whether a task can continue on its node while its successor is prepared.

@@ -300,3 +300,23 @@ fn the_old_version_starts_again_if_its_only_task_is_lost_before_the_canary_has_p
         }
     }
 }
+
+#[test]
+fn a_drained_task_is_never_stopped_for_a_bad_version() {
+    let mut world = with_canary(1);
+    let old = world.current()[1].1.clone();
+    world.set_availability(old.node.unwrap().0, Availability::Drain);
+    world.judge(&Verdict::Waiting("status 500".into()));
+    world.judge(&Verdict::Failed("status 500".into()));
+    assert!(world.task_ids().contains(&old.id));
+
+    world.verdicts = None;
+    world.set(&guarded(1, "a", ""));
+    world.desired.as_mut().unwrap().rolled_back = true;
+    world.plan();
+    assert_eq!(world.images(), ["a", "a"]);
+
+    world.settle_and_wait(10);
+    assert_eq!(world.images(), ["a"]);
+    assert_ne!(world.task_ids(), [old.id]);
+}

@@ -2,8 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use shoal_protocol::docker_api::{Service, Task};
+use shoal_protocol::docker_api::{KnownVolume, Node, Service, Task};
 use shoal_protocol::spec::Availability;
+use shoal_protocol::spec::image_volumes::keeper;
 use shoal_protocol::token::Role;
 
 use crate::client::Client;
@@ -12,7 +13,7 @@ use crate::error::CliError;
 use crate::filter::{Filter, query};
 use crate::flags::optional::set;
 use crate::flags::service::{change_labels, one_of};
-use crate::output::print;
+use crate::output::{print, warn};
 
 /// Interval for polling the tasks of a drained node.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -56,17 +57,27 @@ pub(crate) async fn run(client: &Client, args: UpdateArgs) -> Result<(), CliErro
     set(&mut spec.availability, args.availability);
     set(&mut spec.role, args.role);
     change_labels(&mut spec.labels, &args.label_rm, &args.label_add);
-    node::write(client, &node).await?;
 
     if args.availability == Some(Availability::Drain) {
-        report_remaining_tasks(client, &node.id).await?;
+        drain(client, &node).await?;
+    } else {
+        node::write(client, &node).await?;
     }
     print(&format!("{}\n", args.node))
 }
 
-/// Waits until the tasks of a drained node are being stopped, and prints which of them keep running and why.
-async fn report_remaining_tasks(client: &Client, node: &str) -> Result<(), CliError> {
-    for task in wait_for_drain(client, node).await? {
+/// Drains a node, and waits until its tasks are being stopped. Prints which of them keep running, and which leave data
+/// behind.
+async fn drain(client: &Client, node: &Node) -> Result<(), CliError> {
+    // An older daemon lacks the route, which must not prevent the drain.
+    let mut volumes: Vec<KnownVolume> = client.get("/shoal/data").await.unwrap_or_default();
+    // A volume with a record of its services keeps them on its node.
+    volumes.retain(|volume| {
+        volume.node_id == node.id && keeper(&volume.name).is_some() && volume.services.is_empty()
+    });
+    node::write(client, node).await?;
+
+    for task in wait_for_drain(client, &node.id).await? {
         let service: Service = client
             .get(&format!("/services/{}", task.service_id))
             .await?;
@@ -80,8 +91,24 @@ async fn report_remaining_tasks(client: &Client, node: &str) -> Result<(), CliEr
             tasks::slot_name(&task),
             crate::table::printable(reason)
         );
+        if !task.status.err.is_empty() {
+            volumes.retain(|volume| !volume.mounted_by.contains(&service.spec.name));
+        }
     }
+
+    warn(&Vec::from_iter(
+        volumes.iter().filter_map(describe_left_volume),
+    ));
     Ok(())
+}
+
+fn describe_left_volume(volume: &KnownVolume) -> Option<String> {
+    let KnownVolume { name, hostname, .. } = volume;
+    let service = volume.mounted_by.first()?;
+    Some(format!(
+        "WARNING: {service} moves without its image's volume {name}; if that holds data, make {hostname} active again \
+         and run 'shoal service move {service} {hostname}'"
+    ))
 }
 
 /// Polls until every task that should still run on a node reports why, or the timeout expires. Returns those tasks.

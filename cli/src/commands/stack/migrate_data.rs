@@ -125,7 +125,8 @@ pub(super) fn unannounced(plan: &Plan, before: &Cluster, after: &[KnownVolume]) 
         }
 
         let mut mounted = before.volumes_mounted_by(service);
-        let old_volume = mounted.find(|old| !is_named_in(&announced, old));
+        let old_volume =
+            mounted.find(|old| old.name != volume.name && !is_named_in(&announced, old));
         match (earlier, old_volume) {
             (Some(_), _) if !volume.left_by.is_empty() => warnings.push(format!(
                 "{service} no longer mounts {place}, where its earlier data stays"

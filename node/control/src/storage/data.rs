@@ -32,7 +32,7 @@ mod tests;
 pub mod usage;
 pub mod writers;
 
-pub use abandoned::abandoned_volumes;
+pub use abandoned::{abandoned_volumes, is_abandoned};
 
 /// The only slot that keeps the volumes of its image.
 pub const FIRST_SLOT: SlotName = SlotName::Replica(1);

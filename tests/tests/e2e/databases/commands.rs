@@ -273,12 +273,21 @@ fn keep_image_volume(lab: &Lab) -> Result<()> {
     shop.wait_for_text("service ps shop_db", "waiting for its node until")?;
 
     // A drain ends the wait, as its timeout would.
-    shop.ok(&format!("node update --availability drain n{}", home.index))?;
+    let drain = shop.run(&format!("node update --availability drain n{}", home.index))?;
+    ensure!(drain.stderr.contains("shop_db moves without"), "{drain:?}");
     let other = lab.node(5 - home.index);
     wait_until("it leaves the dead node", WAIT, || {
         Ok(!other.tasks().is_empty())
     })?;
-    shop.wait_for_text("status", "without the data that it left in volume")
+    shop.wait_for_text("status", "without the data that it left in volume")?;
+
+    home.start()?;
+    let status = shop.run("status")?.stdout;
+    let advice = status
+        .split('\'')
+        .find_map(|text| text.strip_prefix("shoal volume rm"));
+    let advice = advice.context("status names no command that deletes the data")?;
+    shop.wait_for_text(&format!("volume rm{advice}"), "shop_db_data")
 }
 
 #[test]

@@ -17,7 +17,7 @@ pub fn abandoned_volumes(store: &Store) -> Vec<Problem> {
         for volume in image_volumes(store, (id, spec)).into_keys() {
             for node in store
                 .listed()
-                .filter(|node| *node != current && has_data(store, *node, volume))
+                .filter(|node| is_abandoned(store, id, *node, volume))
             {
                 let service = &spec.name;
                 let from = store.hostname_or_id(node);
@@ -25,8 +25,8 @@ pub fn abandoned_volumes(store: &Store) -> Vec<Problem> {
                     key: format!("{EVENT}abandoned/{volume}/{node}"),
                     message: format!(
                         "{service} runs on node {} without the data that it left in volume {volume} on node {from}; run \
-                         'shoal service move {service} {from}' to return to that data, or 'shoal volume rm --node \
-                         {from} {volume}' to delete it",
+                         'shoal service move {service} {from}' while {from} is active to return to that data, or 'shoal \
+                         volume rm --node {from} {volume}' to delete it",
                         store.hostname_or_id(current)
                     ),
                 });
@@ -34,6 +34,12 @@ pub fn abandoned_volumes(store: &Store) -> Vec<Problem> {
         }
     }
     events
+}
+
+/// Returns true if this volume of a service's image has files, and the service runs on another node.
+pub fn is_abandoned(store: &Store, service: ServiceId, node: NodeId, volume: &str) -> bool {
+    has_data(store, node, volume)
+        && current_node(store, service).is_some_and(|current| current != node)
 }
 
 fn current_node(store: &Store, service: ServiceId) -> Option<NodeId> {

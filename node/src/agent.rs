@@ -193,6 +193,17 @@ impl AgentHandle {
             return;
         }
 
+        if let DriverCall::ScanPorts { pid } = call {
+            let shared = Arc::clone(&self.shared);
+            tokio::spawn(async move {
+                let listeners = port_probe::scan(pid).await;
+                shared
+                    .report(task, DriverReport::PortsScanned(listeners))
+                    .await;
+            });
+            return;
+        }
+
         let mut tasks = self.shared.lock();
         if matches!(call, DriverCall::CancelPull(_)) {
             if let Some(worker) = tasks.workers.get(&task) {
@@ -328,7 +339,9 @@ impl Shared {
                 pre_stop,
             } => self.perform_stop(task, grace, pre_stop).await,
             DriverCall::Remove(task) => self.perform_remove(task).await,
-            DriverCall::ProbePort { .. } | DriverCall::CancelPull(_) => {
+            DriverCall::ProbePort { .. }
+            | DriverCall::ScanPorts { .. }
+            | DriverCall::CancelPull(_) => {
                 unreachable!("it is never queued")
             }
         }

@@ -18,6 +18,7 @@ mod node_loss;
 mod object;
 mod plan;
 mod reachability;
+mod release;
 mod service;
 mod stats;
 mod status_text;
@@ -43,6 +44,7 @@ pub use plan::{
     Refusal, StorageChange,
 };
 pub use reachability::{NodeReachability, TaskReachability};
+pub use release::{HoldRequest, ReleaseRequest, ReleasedService};
 pub use service::{
     Endpoint, JobStatus, PlannedMove, RebalanceStatus, ScheduleStatus, Service, ServiceStatus,
     UpdateStatus, VirtualIp,

@@ -87,6 +87,8 @@ pub struct CheckRequest {
     pub host: String,
     /// Its path prefix.
     pub path: String,
+    /// The status of the same check before a release.
+    pub earlier: Option<u16>,
 }
 
 /// The result of a [`CheckRequest`].
@@ -97,6 +99,8 @@ pub struct CheckResult {
     pub status: Option<u16>,
     /// Why there was no response; empty if there was one.
     pub error: String,
+    /// True if a new version would not pass with this result.
+    pub is_rejected: bool,
 }
 
 /// A request to replace keys before they are due. Source: shoal's own API, `POST /shoal/routes/renew`.

@@ -138,6 +138,10 @@ impl Level {
     /// ([`crate::value::Slot::reasons`], [`crate::value::Slot::passed`]).
     pub const RECORDED_DECISIONS: Level = Level(7);
 
+    /// From this level on, tasks report how they started ([`crate::value::TaskReport::startup`]), routes can have a
+    /// check path, and a deployment can hold services and change several at once ([`crate::write::release`]).
+    pub const RELEASES: Level = Level(7);
+
     /// Refuses `feature` if this level is below `needed`, the level that introduced it.
     pub fn require(self, needed: Level, feature: &str) -> Result<(), LevelTooLow> {
         if self >= needed {

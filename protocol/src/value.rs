@@ -239,9 +239,7 @@ impl Value {
             Self::Progress(value) => codec::encode(value),
             Self::Slot(value) => codec::encode_truncated(value.trailing_zero_fields(), value),
             Self::NodeStatus(value) => codec::encode_truncated(value.trailing_zero_fields(), value),
-            Self::TaskReport(value) => {
-                codec::encode_truncated(usize::from(value.unnamed_volumes.is_none()), value)
-            }
+            Self::TaskReport(value) => codec::encode_truncated(value.trailing_zero_fields(), value),
             Self::Object(value) => codec::encode(value),
             Self::Requests(value) => codec::encode(value),
             Self::Lineage(value) => codec::encode(value),
@@ -320,6 +318,10 @@ pub struct ServiceObject {
     pub rebalance: Option<Rebalance>,
     /// The addresses for the last run of a job that follows the ingress nodes. Empty below [`Level::INGRESS_NODES`].
     pub ingress_nodes: Vec<IpAddr>,
+    /// True if the last update skips its checks and its watch. False below [`Level::RELEASES`].
+    pub skips_checks: bool,
+    /// Set while a deployment holds the service. `None` below [`Level::RELEASES`].
+    pub hold: Option<crate::write::release::Hold>,
 }
 
 impl ServiceObject {
@@ -550,6 +552,25 @@ pub struct TaskReport {
     /// the name of a volume that is kept for the image, or empty for one that is removed with the task. `None` until
     /// the container has run, and below [`Level::MOUNTED_DATA`].
     pub unnamed_volumes: Option<UnnamedVolumes>,
+    /// `None` until the task runs, for a service outside a stack, and below [`Level::RELEASES`].
+    pub startup: Option<Startup>,
+}
+
+impl TaskReport {
+    /// Returns the number of trailing fields that are zero. Each encodes to one byte.
+    fn trailing_zero_fields(&self) -> usize {
+        let unset = [self.startup.is_none(), self.unnamed_volumes.is_none()];
+        unset.into_iter().take_while(|is_unset| *is_unset).count()
+    }
+}
+
+/// How a task has started, which is what is expected of its successor.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Startup {
+    /// The TCP ports on which other containers can reach it.
+    pub ports: BTreeSet<u16>,
+    /// Time from the start of its container until it ran and listened.
+    pub seconds: u32,
 }
 
 /// See [`TaskReport::unnamed_volumes`].
@@ -671,6 +692,8 @@ mod round_trip {
             runs: None,
             rebalance: None,
             ingress_nodes: Vec::new(),
+            skips_checks: false,
+            hold: None,
         };
         let want = [codec::VERSION, 1, 1, 2, 2, b'{', b'}', 0, 0, 0, 0, 0];
         assert_eq!(Value::Service(service).encode().unwrap(), want);
@@ -766,6 +789,8 @@ mod round_trip {
             runs: None,
             rebalance: None,
             ingress_nodes: Vec::new(),
+            skips_checks: false,
+            hold: None,
         };
         let scaled = ServiceObject {
             index: 2,

@@ -14,6 +14,7 @@ use crate::value::{Alerts, ClusterObject, Rebalance};
 use crate::volume::{VolumeChange, level_4};
 
 pub(crate) mod outcome;
+pub mod release;
 
 pub use outcome::{WriteError, Written};
 
@@ -195,6 +196,17 @@ pub enum Write {
         /// The public addresses of the healthy ingress nodes.
         addresses: Vec<std::net::IpAddr>,
     },
+    /// Changes several services at once. Needs [`Level::RELEASES`].
+    Release(Box<release::Release>),
+    /// Begins, extends or ends the holds of a deployment. Needs [`Level::RELEASES`].
+    Hold {
+        /// Identifiers of the services.
+        services: Vec<ServiceId>,
+        /// See [`release::Hold::token`].
+        token: u64,
+        /// What happens to the holds.
+        step: release::HoldStep,
+    },
 }
 
 /// The change of a service's registry credentials in an update. Source: Docker Engine API v1.50, `registryAuthFrom`.
@@ -245,6 +257,7 @@ impl Write {
                 ..
             } => FileSpec::parse(*kind, spec).map(drop),
             Self::UpdateCluster { cluster } => return cluster.check().map_err(WriteError::invalid),
+            Self::Release(release) => return release.writes().try_for_each(|write| write.check()),
             // The holder looks up and checks the spec that a rollback restores.
             Self::UpdateService { rollback: true, .. }
             | Self::UpdateObject {
@@ -263,6 +276,7 @@ impl Write {
             | Self::RunJob { .. }
             | Self::RunForIngressNodes { .. }
             | Self::Rebalance { .. }
+            | Self::Hold { .. }
             | Self::RemoveObject { .. }
             | Self::UpdateStandbyVolumes { .. }
             | Self::UpdateVolumes { .. }
@@ -295,6 +309,7 @@ impl Write {
             | Self::UpdateNode { spec, .. }
             | Self::UpdateObject { spec, .. } => spec.len(),
             Self::CreateObject { spec, data, .. } => spec.len() + data.len(),
+            Self::Release(release) => release.writes().map(|write| write.bytes()).sum(),
             Self::RecordAlerts { alerts } => alerts.bytes(),
             Self::ResealSecret { data, .. } => data.len(),
             Self::UpdateTls { changes } => {
@@ -309,6 +324,7 @@ impl Write {
             | Self::RunJob { .. }
             | Self::RunForIngressNodes { .. }
             | Self::Rebalance { .. }
+            | Self::Hold { .. }
             | Self::RemoveObject { .. }
             | Self::UpdateStandbyVolumes { .. }
             | Self::UpdateVolumes { .. }

@@ -290,6 +290,19 @@ pub trait ShoalBackend {
     /// Returns whether a node is allowed to fetch the image with this digest or ID.
     async fn may_fetch_image(&self, node: NodeId, digest: String) -> Result<bool, ApiError>;
 
+    /// Returns the nodes that keep a spare image of a service.
+    async fn image_keepers(&self, service: ServiceId) -> Result<BTreeSet<NodeId>, ApiError>;
+
+    /// Pulls the image of a service of which this node is such a keeper, unless it is present.
+    async fn keep_image(&self, service: ServiceId, spec: &ServiceSpec) -> Result<(), ApiError>;
+
+    /// Decrypts the registry credentials of a service. Fails on workers.
+    async fn unseal_credentials(
+        &self,
+        service: ServiceId,
+        sealed: Sealed,
+    ) -> Result<Zeroizing<Vec<u8>>, ApiError>;
+
     /// Returns the secret by which peers join; `None` if the cluster has none.
     async fn cluster_secret(&self) -> Result<Option<Zeroizing<String>>, ApiError>;
 

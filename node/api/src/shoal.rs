@@ -6,7 +6,7 @@ use axum::routing::{get, post};
 use shoal_identity::BACKUP_BYTES_MAX;
 
 use crate::swarm::nodes;
-use crate::swarm::services::resolve_image;
+use crate::swarm::services::{release, resolve_image};
 use crate::{Api, logs};
 
 pub(crate) mod built_images;
@@ -21,6 +21,7 @@ mod node_loss;
 pub(crate) mod page;
 mod plan;
 mod recovery;
+mod service_images;
 mod services;
 pub(crate) mod stats;
 mod status;
@@ -42,6 +43,8 @@ pub(super) fn routes(api: &Api) -> Router<Api> {
             "/shoal/plan/nodes",
             post(plan::choose_nodes).layer(DefaultBodyLimit::max(plan::BODY_BYTES_MAX)),
         )
+        .route("/shoal/release", post(release::write))
+        .route("/shoal/release/hold", post(release::hold))
         .route("/shoal/routes", get(http_routes::list))
         .route("/shoal/routes/ca", get(http_routes::private_root))
         .route("/shoal/routes/check", post(http_routes::check))
@@ -63,6 +66,11 @@ pub(super) fn routes(api: &Api) -> Router<Api> {
         .route("/tasks/{id}/image", get(built_images::of_task))
         .route("/shoal/tagged", get(resolve_image::tagged))
         .route("/shoal/services/{name}/image", get(resolve_image::changed))
+        .route(
+            "/shoal/services/{name}/distribution",
+            get(service_images::distribution),
+        )
+        .route("/shoal/services/{name}/pull", post(service_images::pull))
         .route("/shoal/services/{name}/logs", get(logs::archive::read))
         .route("/shoal/services/{name}/run", post(services::run))
         .route(

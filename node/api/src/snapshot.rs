@@ -373,6 +373,7 @@ mod tests {
             networks: BTreeMap::new(),
             keeps_data: false,
             unnamed_volumes: None,
+            startup: None,
         }
     }
 

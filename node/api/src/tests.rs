@@ -176,6 +176,8 @@ fn service(store: &mut Store, id: ServiceId, spec: &str, index: u64) {
         runs: None,
         rebalance: None,
         ingress_nodes: Vec::new(),
+        skips_checks: false,
+        hold: None,
         ports,
     };
     put(store, Key::Service(id), &value::Value::Service(object));
@@ -231,6 +233,7 @@ fn slot(
             networks: Default::default(),
             keeps_data: false,
             unnamed_volumes: None,
+            startup: None,
         };
         put(
             store,

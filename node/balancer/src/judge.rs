@@ -1,73 +1,89 @@
-//! Judges a new task by comparing its responses with those of the old version. Does no I/O.
+//! Judges a new task by its responses on the check path of its route. Does no I/O.
 //!
-//! Only a difference counts. A database that is down, or a URL that has always been broken, fails both versions alike.
+//! Only a good response passes a task. Once it has passed, it fails only for what the old version does better, so an
+//! outage of its database during the watch causes no rollback.
 
-use std::collections::BTreeSet;
-use std::fmt::Display;
+use std::fmt::{self, Display};
 use std::time::Duration;
 
-use crate::evidence::{Outcome, Sample, Tally, Visit};
-
-/// Time after which a request during an update counts as failed, although its response may still arrive.
+/// Time after which a probe counts as failed.
 pub const SLOW_RESPONSE: Duration = Duration::from_secs(5);
 
 /// Time for which a task must respond worse than the old version before it fails.
 const WORSE_FOR: Duration = Duration::from_secs(10);
 
-/// Number of consecutive probes that must agree, unless the task responds successfully.
+/// Number of consecutive probes that must agree on that.
 const PROBES_MIN: u32 = 3;
 
-/// Number of requests that each version must have received before visitors' requests can decide the verdict.
-const REQUESTS_MIN: u64 = 3;
+/// The outcome of a probe. `E` is the reason for a missing response.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Outcome<E> {
+    Status(u16),
+    Silent(E),
+}
 
-/// Failures count if they affect at least this many clients, or this many paths.
-const CLIENTS_MIN: usize = 2;
-const PATHS_MIN: usize = 3;
+impl<E: Copy> Outcome<E> {
+    /// Returns true for a server error, and if there was no response.
+    pub fn is_failure(self) -> bool {
+        !matches!(self, Self::Status(..500))
+    }
 
-/// Maximum number of failed visits that are kept to count their clients and paths.
-const FAILED_VISITS_MAX: usize = 64;
+    /// Returns true if a new version passes with this outcome, given that of the `old` one. A path that the user has
+    /// chosen must succeed. The root may refuse strangers or not exist, unless the old version served it.
+    pub fn is_good(self, old: Option<Self>, is_path_chosen: bool) -> bool {
+        match (self, old) {
+            (Self::Status(..400), _) => true,
+            _ if is_path_chosen || self.is_failure() => false,
+            // A site that has lost its host name, its index or its files.
+            (Self::Status(400 | 403 | 404), Some(Self::Status(..=399))) => false,
+            (Self::Status(400 | 404), Some(Self::Status(401 | 403))) => false,
+            _ => true,
+        }
+    }
+
+    /// Returns true for the failures that are typical of a server that is still starting.
+    fn may_be_starting(self) -> bool {
+        matches!(self, Self::Status(502..=504) | Self::Silent(_))
+    }
+}
+
+impl<E: Display> Display for Outcome<E> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Status(status) => write!(f, "status {status}"),
+            Self::Silent(error) => write!(f, "no response ({error})"),
+        }
+    }
+}
 
 /// The verdict on a new task. If the ports of a task have different verdicts, the greatest one counts.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Verdict {
-    /// It responds no worse than the old version.
+    /// It has responded well.
     Passed,
-    /// It has not responded successfully yet, for this reason.
+    /// It has not responded well yet, for this reason.
     Waiting(String),
-    /// It keeps responding worse, in this way.
+    /// It keeps responding worse than the old version, in this way.
     Failed(String),
 }
 
-/// The evidence on one task. Each `now` is the time since its check began.
+/// The probes of one task. Each `now` is the time since its check began.
 #[derive(Debug)]
 pub struct Judge {
+    path: String,
+    is_path_chosen: bool,
     verdict: Option<Verdict>,
-    /// True if the site was failing before the task started. This is the baseline if no old task is left.
-    was_site_failing: bool,
-    /// The number of consecutive probes that both versions have failed.
-    shared_failures: u32,
     /// The consecutive probes that only this task has failed: the time of the first, and their number.
     own_failures: Option<(Duration, u32)>,
-    doubt: Option<Doubt>,
-}
-
-/// The visits since the task began to fail nearly all of them.
-#[derive(Debug)]
-struct Doubt {
-    since: Duration,
-    own: Tally,
-    old: Tally,
-    failed_visits: BTreeSet<Visit>,
 }
 
 impl Judge {
-    pub fn new(was_site_failing: bool) -> Self {
+    pub fn new(path: String, is_path_chosen: bool) -> Self {
         Self {
+            path,
+            is_path_chosen,
             verdict: None,
-            was_site_failing,
-            shared_failures: 0,
             own_failures: None,
-            doubt: None,
         }
     }
 
@@ -75,119 +91,47 @@ impl Judge {
         self.verdict.as_ref()
     }
 
-    /// Returns true while the old version needs visitors' requests as a baseline.
-    pub fn is_in_doubt(&self) -> bool {
-        self.doubt.is_some()
+    /// Returns true if the task has passed, and nothing has been held against it since.
+    pub fn is_satisfied(&self) -> bool {
+        self.verdict == Some(Verdict::Passed) && self.own_failures.is_none()
     }
 
-    /// Records the outcome of a probe of `path`. `old` is the outcome of the same probe on an old task, if any.
+    /// Records the outcome of a probe. `old` is the outcome of the same probe on an old task, if any.
     pub fn on_probe<E: Copy + Display>(
         &mut self,
-        path: &str,
         own: Outcome<E>,
         old: Option<Outcome<E>>,
         now: Duration,
     ) {
-        let has_passed = self.verdict == Some(Verdict::Passed);
-        let is_worse = match old {
-            Some(old) => own.severity() > old.severity(),
-            // With nothing to compare with, the new version is blamed only if it has never passed and the site worked
-            // before it. Otherwise the cause may be a dependency.
-            None if has_passed || self.was_site_failing => false,
-            None => own.is_failure(),
-        };
-
-        if !is_worse {
+        if own.is_good(old, self.is_path_chosen) {
             self.own_failures = None;
-            self.shared_failures += 1;
-            // One good response is enough. A failure that is not its fault must repeat before the task passes.
-            if !own.is_failure() || self.shared_failures >= PROBES_MIN {
-                self.verdict = Some(Verdict::Passed);
-            }
+            self.verdict = Some(Verdict::Passed);
             return;
         }
 
-        self.shared_failures = 0;
-        let (since, count) = self.own_failures.get_or_insert((now, 0));
-        *count += 1;
-        let cause = match old {
-            Some(old) => format!("GET {path} gets {own}, and {old} from the old version"),
-            None => format!("GET {path} gets {own}"),
+        let has_passed = self.verdict == Some(Verdict::Passed);
+        let is_to_blame = match old {
+            // A task that may still be starting gets no visitors yet, so it has until the update times out.
+            _ if !has_passed && own.may_be_starting() => false,
+            Some(old) => !old.is_failure(),
+            None => !has_passed,
         };
+        let (since, count) = self.own_failures.unwrap_or((now, 0));
+        self.own_failures = is_to_blame.then_some((since, count + 1));
 
-        // A task that may still be starting gets no visitors yet, so it has until the update times out.
-        let is_lasting = *count >= PROBES_MIN && now - *since >= WORSE_FOR;
-        if is_lasting && (has_passed || !own.may_be_starting()) {
+        let cause = match old {
+            Some(old) => format!(
+                "GET {} gets {own}, and {old} from the old version",
+                self.path
+            ),
+            None => format!("GET {} gets {own}", self.path),
+        };
+        if is_to_blame && count + 1 >= PROBES_MIN && now - since >= WORSE_FOR {
             self.verdict = Some(Verdict::Failed(cause));
         } else if !has_passed {
             self.verdict = Some(Verdict::Waiting(cause));
         }
     }
-
-    /// Records the task's visits since the last call, and the requests of the old tasks in the same period.
-    pub fn on_visits<E: Display>(&mut self, sample: Sample<E>, old: Tally, now: Duration) {
-        let doubt = match &mut self.doubt {
-            Some(doubt) => {
-                doubt.old.served += old.served;
-                doubt.old.failed += old.failed;
-                doubt
-            }
-            None if sample.failed.is_empty() => return,
-            // The old tasks may have served their requests just before a dependency failed, so those do not count.
-            None => self.doubt.insert(Doubt::new(now)),
-        };
-
-        doubt.own.served += sample.served.len() as u64;
-        doubt.own.failed += sample.failed.len() as u64;
-        if doubt.failed_visits.len() < FAILED_VISITS_MAX {
-            doubt.failed_visits.extend(sample.failed);
-        }
-
-        // The doubt ends if the task serves enough visitors, or if the old version fails them too. An old version
-        // without requests keeps it open, so that its tasks are recalled from reserve for a comparison.
-        if !is_nearly_all(doubt.own.failed, doubt.own)
-            || !is_nearly_all(doubt.old.served, doubt.old)
-        {
-            self.doubt = None;
-        } else if let Some(outcome) = sample.last_failure
-            && doubt.is_conclusive(now)
-        {
-            self.verdict = Some(Verdict::Failed(format!(
-                "nearly all of its visitors get {outcome}, while the old version serves them"
-            )));
-        }
-    }
-}
-
-impl Doubt {
-    fn new(now: Duration) -> Self {
-        Self {
-            since: now,
-            own: Tally::default(),
-            old: Tally::default(),
-            failed_visits: BTreeSet::new(),
-        }
-    }
-
-    fn is_conclusive(&self, now: Duration) -> bool {
-        let clients: BTreeSet<_> = self
-            .failed_visits
-            .iter()
-            .map(|visit| visit.client)
-            .collect();
-        let paths: BTreeSet<_> = self.failed_visits.iter().map(|visit| visit.path).collect();
-
-        // The last condition keeps one client that repeats one broken URL from failing an update.
-        now - self.since >= WORSE_FOR
-            && self.own.failed >= REQUESTS_MIN
-            && self.old.served >= REQUESTS_MIN
-            && (clients.len() >= CLIENTS_MIN || paths.len() >= PATHS_MIN)
-    }
-}
-
-/// Returns whether `part` is at least four fifths of all requests.
-fn is_nearly_all(part: u64, all: Tally) -> bool {
-    5 * part >= 4 * (all.served + all.failed)
 }
 
 #[cfg(test)]
@@ -202,44 +146,54 @@ mod tests {
     const HUNG: Outcome = Outcome::Silent("timeout");
 
     /// Returns the kind of verdict after runs of probes, one a second.
-    fn after_probes(was_failing: bool, runs: &[(u32, Outcome, Option<Outcome>)]) -> &'static str {
-        let mut judge = Judge::new(was_failing);
+    fn after_probes(runs: &[(u32, Outcome, Option<Outcome>)]) -> &'static str {
+        let mut judge = Judge::new("/".to_owned(), false);
         let mut now = Duration::ZERO;
         for &(count, own, old) in runs {
             for _ in 0..count {
-                judge.on_probe("/", own, old, now);
+                judge.on_probe(own, old, now);
                 now += Duration::from_secs(1);
             }
         }
 
-        match judge.verdict() {
-            None => "none",
-            Some(Verdict::Passed) => "passed",
-            Some(Verdict::Waiting(_)) => "waiting",
-            Some(Verdict::Failed(_)) => "failed",
+        match judge.verdict().unwrap() {
+            Verdict::Passed => "passed",
+            Verdict::Waiting(_) => "waiting",
+            Verdict::Failed(_) => "failed",
         }
     }
 
     #[test]
-    fn probes_fail_a_task_only_for_what_the_old_version_does_better() {
-        let cases: [(&[_], &str); 15] = [
+    fn a_server_error_is_never_good_and_a_refusal_only_if_it_is_no_regression() {
+        for (own, old, is_path_chosen, want) in [
+            (302, 200, true, true),
+            (500, 500, false, false),
+            (403, 200, false, false),
+            (404, 401, false, false),
+            (403, 403, false, true),
+            (404, 404, false, true),
+            (404, 404, true, false),
+            (401, 200, false, true),
+            (429, 200, false, true),
+        ] {
+            let is_good = Outcome::Status(own).is_good(Some(Outcome::Status(old)), is_path_chosen);
+            assert_eq!(is_good, want, "{old} to {own}");
+        }
+    }
+
+    #[test]
+    fn only_a_good_response_passes_and_only_a_lasting_fault_of_its_own_fails() {
+        let cases: [(&[_], &str); 11] = [
             (&[(1, OK, None)], "passed"),
-            (&[(1, Outcome::Status(404), None)], "passed"),
-            (
-                &[(1, Outcome::Status(404), Some(Outcome::Status(404)))],
-                "passed",
-            ),
-            (&[(1, Outcome::Status(401), Some(OK))], "passed"),
-            (&[(11, Outcome::Status(404), Some(OK))], "failed"),
             (&[(10, ERROR, Some(OK))], "waiting"),
             (&[(11, ERROR, Some(OK))], "failed"),
-            (&[(80, BUSY, Some(OK))], "waiting"),
+            (&[(11, ERROR, None)], "failed"),
+            (&[(80, BUSY, Some(OK)), (1, ERROR, Some(OK))], "waiting"),
             (&[(80, HUNG, Some(OK)), (1, OK, None)], "passed"),
-            (&[(80, HUNG, Some(ERROR))], "waiting"),
             (&[(1, OK, None), (11, HUNG, Some(OK))], "failed"),
             // The database is down, goes down, or comes back.
-            (&[(2, ERROR, Some(ERROR))], "none"),
-            (&[(60, ERROR, Some(ERROR))], "passed"),
+            (&[(60, ERROR, Some(BUSY))], "waiting"),
+            (&[(1, OK, None), (60, ERROR, Some(ERROR))], "passed"),
             (&[(1, OK, None), (60, ERROR, None)], "passed"),
             (
                 &[(9, ERROR, Some(ERROR)), (5, ERROR, Some(OK)), (1, OK, None)],
@@ -247,51 +201,7 @@ mod tests {
             ),
         ];
         for (runs, want) in cases {
-            assert_eq!(after_probes(false, runs), want, "{runs:?}");
+            assert_eq!(after_probes(runs), want, "{runs:?}");
         }
-    }
-
-    #[test]
-    fn without_an_old_task_the_site_before_the_update_is_the_measure() {
-        assert_eq!(after_probes(false, &[(11, ERROR, None)]), "failed");
-        assert_eq!(after_probes(true, &[(11, ERROR, None)]), "passed");
-    }
-
-    /// Returns whether a task fails that has these visits, as client and path, in each of 30 seconds.
-    fn fails(served: &[(u8, &str)], failed: &[(u8, &str)], old: Tally) -> bool {
-        let visits = |all: &[(u8, &str)]| {
-            let visit = |&(client, path): &(u8, &str)| Visit::new([10, 0, 0, client].into(), path);
-            all.iter().map(visit).collect()
-        };
-
-        let mut judge = Judge::new(false);
-        for second in 0..30 {
-            let sample = Sample {
-                served: visits(served),
-                failed: visits(failed),
-                last_failure: Some(ERROR),
-            };
-            judge.on_visits(sample, old, Duration::from_secs(second));
-        }
-        matches!(judge.verdict(), Some(Verdict::Failed(_)))
-    }
-
-    #[test]
-    fn visitors_fail_a_task_unless_one_url_or_a_dependency_is_to_blame() {
-        let tally = |served, failed| Tally { served, failed };
-        let pages = [(1, "/a"), (1, "/b"), (1, "/c")];
-
-        assert!(fails(&[], &pages, tally(3, 0)));
-        assert!(fails(&[], &[(1, "/a"), (2, "/a")], tally(3, 0)));
-        assert!(
-            !fails(&[], &[(1, "/a")], tally(100, 0)),
-            "one client and URL"
-        );
-        assert!(!fails(&[], &pages, tally(1, 3)), "both versions fail");
-        assert!(!fails(&[], &pages, tally(0, 0)), "nothing to compare with");
-        assert!(
-            !fails(&[(2, "/"), (3, "/")], &pages, tally(3, 0)),
-            "others are served"
-        );
     }
 }

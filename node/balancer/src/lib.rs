@@ -15,7 +15,6 @@ pub use self::client::client_key;
 pub use self::rollout::{Role, Rollout, Scrutiny};
 
 mod client;
-pub mod evidence;
 pub mod judge;
 mod rollout;
 

@@ -27,8 +27,8 @@ pub enum Scrutiny {
     /// Not at all. These backends are the baseline for the others.
     #[default]
     None,
-    /// By its responses to visitors.
-    Watched,
-    /// By its responses to visitors and to the proxy's own probes.
+    /// Another ingress node probes it.
+    Delegated,
+    /// By this proxy's probes.
     Probed,
 }

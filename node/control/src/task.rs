@@ -34,6 +34,7 @@ pub mod health;
 pub mod lifecycle;
 pub mod plan;
 pub mod readiness;
+pub mod startup;
 pub mod writers;
 
 /// Everything a driver needs to run one task, with spec, identity and environment resolved.
@@ -154,6 +155,11 @@ pub enum DriverCall {
         /// A process of the container, by which its listening sockets are found.
         pid: u32,
     },
+    /// Lists the listening TCP sockets of a running container. It neither waits for other calls nor delays them.
+    ScanPorts {
+        /// A process of the container.
+        pid: u32,
+    },
 }
 
 /// A running container.
@@ -231,6 +237,8 @@ pub enum DriverReport {
     },
     /// The result of [`DriverCall::ProbePort`].
     PortProbed(readiness::PortState),
+    /// The result of [`DriverCall::ScanPorts`]; `None` if the sockets cannot be read.
+    PortsScanned(Option<Vec<SocketAddr>>),
     /// A call to stop the container has finished, and it no longer runs. If the driver saw how it exited, it reported
     /// that before.
     Stopped,

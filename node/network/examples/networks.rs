@@ -177,6 +177,8 @@ fn put_service(store: &mut Store, service: u32) -> Result<()> {
         runs: None,
         rebalance: None,
         ingress_nodes: Vec::new(),
+        skips_checks: false,
+        hold: None,
         ports: Vec::new(),
     };
 
@@ -225,6 +227,7 @@ fn put_task(store: &mut Store, service: u32, task: u32, state: TaskState) -> Res
         networks: BTreeMap::from([(NETWORK, own)]),
         keeps_data: false,
         unnamed_volumes: None,
+        startup: None,
     };
     put(
         store,

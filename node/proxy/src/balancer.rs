@@ -50,8 +50,6 @@ pub(crate) struct Upstream {
     rollout: Mutex<Rollout>,
     /// True while its role is [`Role::Serving`], so that requests can check this without a lock.
     is_serving: AtomicBool,
-    /// Until this time, a backend in reserve serves like any other.
-    recalled_until: AtomicInstant,
     /// False from an unanswered request until the next response.
     has_answered: AtomicBool,
     probing: Mutex<Probing>,
@@ -95,7 +93,6 @@ impl Upstream {
             responses: Responses::new(now),
             rollout: Mutex::new(backend.rollout),
             is_serving: AtomicBool::new(backend.rollout.role == Role::Serving),
-            recalled_until: AtomicInstant::new(now),
             has_answered: AtomicBool::new(true),
             probing: Mutex::new(Probing::Off),
             is_suspect: AtomicBool::new(backend.suspect),
@@ -139,11 +136,6 @@ impl Upstream {
     /// Returns true for a new task of a guarded update.
     pub(crate) fn is_canary(&self) -> bool {
         self.rollout().scrutiny != Scrutiny::None
-    }
-
-    /// Gives a backend in reserve its share of the requests until the given time.
-    pub(crate) fn recall(&self, until: Instant) {
-        self.recalled_until.set(until);
     }
 
     /// Records that the backend accepted a connection, which clears its failures.
@@ -254,7 +246,7 @@ impl Upstream {
 
     fn tier(&self, now: Instant) -> Tier {
         // A backend in reserve ranks like an ejected one: it is a fallback for when no healthy backend is left.
-        let is_in_reserve = self.role() == Role::Reserve && self.recalled_until.get() <= now;
+        let is_in_reserve = self.role() == Role::Reserve;
         let is_ejected =
             now < self.ejected_until.get() || self.failure().is_some() || is_in_reserve;
         Tier::new(self.is_suspect(), is_ejected)

@@ -1,13 +1,11 @@
-//! Runs the canary check of each new task of a guarded update: probes it, and passes the evidence to its [`Judge`].
+//! Runs the canary check of each new task of a guarded update: probes it, and passes the outcomes to its [`Judge`].
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
-use std::time::Duration;
 
 use parking_lot::Mutex;
 use rustls::pki_types::ServerName;
-use shoal_balancer::evidence::{Tally, Visit};
 use shoal_balancer::judge::{Judge, SLOW_RESPONSE, Verdict};
 use shoal_balancer::{Role, Scrutiny};
 use tokio::time::{Instant, sleep, timeout};
@@ -17,14 +15,15 @@ use tracing::info;
 use crate::balancer::{Upstream, UpstreamKey};
 use crate::error::Error;
 use crate::probe;
-use crate::responses::Outcome;
 use crate::router::{ActiveRoute, Router};
-use crate::table::{Endpoint, Route};
+use crate::table::Route;
 use crate::worker::{Shared, Worker};
 
-/// Time for which the old tasks are recalled from reserve when a new task is in doubt. It outlasts the longest
-/// iteration of a check.
-const RECALL_TIME: Duration = SLOW_RESPONSE.saturating_mul(3);
+/// A task that has passed is probed this many times less often, as probes may count towards its rate limits.
+const WATCH_INTERVALS: u32 = 5;
+
+/// The outcome of a probe.
+pub(crate) type Outcome = shoal_balancer::judge::Outcome<Error>;
 
 /// The checks in progress.
 #[derive(Default)]
@@ -50,10 +49,12 @@ impl CanaryChecks {
             let canary = CanaryCheck {
                 shared: worker.shared.clone(),
                 backend: router.upstreams[key].clone(),
-                judge: Judge::new(route.metrics.is_failing()),
+                judge: Judge::new(
+                    probe::check_path(&route.config),
+                    route.config.check.is_some(),
+                ),
                 started: Instant::now(),
                 verdict: Arc::default(),
-                old_tallies: BTreeMap::new(),
                 old_probes: 0,
             };
             let handle = Handle {
@@ -107,8 +108,6 @@ struct CanaryCheck {
     started: Instant,
     /// The judge's verdict, for the owner of the proxy.
     verdict: Arc<Mutex<Option<Verdict>>>,
-    /// The tallies of the old tasks in the previous iteration.
-    old_tallies: BTreeMap<Endpoint, Tally>,
     /// Number of probes of old tasks so far, by which they take turns.
     old_probes: usize,
 }
@@ -128,58 +127,32 @@ impl CanaryCheck {
             if self.backend.rollout().scrutiny == Scrutiny::Probed {
                 self.probe(&route).await;
             }
-            self.judge_visits(&route);
             self.publish();
-            sleep(self.shared.limits.probe_interval).await;
+
+            let intervals = if self.judge.is_satisfied() {
+                WATCH_INTERVALS
+            } else {
+                1
+            };
+            sleep(intervals * self.shared.limits.probe_interval).await;
         }
     }
 
     /// Probes the task and, if it does not respond successfully, one of the old tasks, which take turns.
     async fn probe(&mut self, route: &ActiveRoute) {
-        let own = get_root(&self.shared, &route.config, &self.backend).await;
+        let own = visit(&self.shared, &route.config, &self.backend).await;
 
         let old_backends = Vec::from_iter(route.old_backends());
         let mut old = None;
-        if own.severity() > 0 && !old_backends.is_empty() {
+        if !matches!(own, Outcome::Status(..400)) && !old_backends.is_empty() {
             self.old_probes += 1;
             let backend = old_backends[self.old_probes % old_backends.len()];
-            old = Some(get_root(&self.shared, &route.config, backend).await);
+            old = Some(visit(&self.shared, &route.config, backend).await);
         }
 
         // An unresponsive node says nothing about the version.
         if !self.backend.is_suspect() {
-            let path = format!("{}/", route.config.path);
-            self.judge.on_probe(&path, own, old, self.started.elapsed());
-        }
-    }
-
-    fn judge_visits(&mut self, route: &ActiveRoute) {
-        let now = Instant::now();
-        let mut old = Tally::default();
-        let before = std::mem::take(&mut self.old_tallies);
-        for backend in route.old_backends() {
-            let tally = backend.responses.tally();
-            // Tallies are cumulative. A backend without an earlier one adds nothing, as its requests may be old.
-            let earlier = before.get(&backend.endpoint).unwrap_or(&tally);
-            old.served += tally.served.saturating_sub(earlier.served);
-            old.failed += tally.failed.saturating_sub(earlier.failed);
-            self.old_tallies.insert(backend.endpoint, tally);
-        }
-
-        // Probes cover the root. It is often a static page, whose visits would hide that all other pages fail.
-        let root = Visit::hash_path(&format!("{}/", route.config.path));
-        let mut sample = self.backend.responses.take_sample();
-        sample.served.retain(|visit| visit.path != root);
-
-        // As with probes, failures on a suspect node say nothing about the version.
-        if !self.backend.is_suspect() {
-            self.judge.on_visits(sample, old, now - self.started);
-        }
-        // Old tasks in reserve get no visitors, and without visitors they give no baseline.
-        if self.judge.is_in_doubt() {
-            for backend in route.old_backends() {
-                backend.recall(now + RECALL_TIME);
-            }
+            self.judge.on_probe(own, old, self.started.elapsed());
         }
     }
 
@@ -194,7 +167,7 @@ impl CanaryCheck {
     }
 }
 
-/// Requests the root of a route from a backend that gets visitors.
+/// Requests the check path of a route from a backend that gets visitors.
 pub(crate) async fn check(shared: Arc<Shared>, route: Route) -> Outcome {
     // `false` sorts first: a serving backend is preferred, then one whose node is not suspect, then a local one.
     let best = route.backends.iter().min_by_key(|backend| {
@@ -220,10 +193,10 @@ pub(crate) async fn check(shared: Arc<Shared>, route: Route) -> Outcome {
         0,
         Instant::now(),
     );
-    get_root(&shared, &route, &backend).await
+    visit(&shared, &route, &backend).await
 }
 
-async fn get_root(shared: &Shared, route: &Route, backend: &Upstream) -> Outcome {
+async fn visit(shared: &Shared, route: &Route, backend: &Upstream) -> Outcome {
     let sent = probe::visit(shared, route, backend);
     match timeout(SLOW_RESPONSE, sent).await {
         Ok(Ok(status)) => Outcome::Status(status),

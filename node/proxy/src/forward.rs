@@ -3,15 +3,12 @@
 //! Any request is retried as long as none of it has been sent. After that, only a request with a safe method and no
 //! body is retried, and only once, since it may be the request that crashes backends.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use hyper::Request;
 use hyper::body::Body;
-use shoal_balancer::evidence::Visit;
-use shoal_balancer::judge::SLOW_RESPONSE;
 use tokio::time::{Instant, sleep_until};
 use tracing::debug;
 
@@ -20,7 +17,6 @@ use crate::connect::{self, Checkout, Forwarded};
 use crate::error::Error;
 use crate::probe::Unanswered;
 use crate::request_body::{Progress, RequestBody};
-use crate::responses::Outcome;
 use crate::router::ActiveRoute;
 use crate::worker::Worker;
 use crate::{pool, rollout, target};
@@ -31,13 +27,12 @@ const ATTEMPTS_MAX: usize = 4;
 /// Requests with a larger body than this do not count towards a backend's latency.
 const MEASURED_BYTES_MAX: u64 = 16 << 10;
 
-/// Returns the response to a request. `visit` is set while the route's service is updated.
+/// Returns the response to a request.
 pub(crate) async fn forward(
     worker: &Worker,
     route: &Arc<ActiveRoute>,
     pinned: Option<&Arc<Upstream>>,
     mut request: Request<RequestBody>,
-    visit: Option<Visit>,
     now: Instant,
 ) -> Result<Forwarded, Error> {
     let timeout = route
@@ -84,25 +79,20 @@ pub(crate) async fn forward(
                     if let Some(stopwatch) = stopwatch {
                         stopwatch.stop(response.status());
                     }
-                    backend.responses.record(Outcome::Status(response.status().as_u16()), visit);
+                    backend.responses.record(response.status().as_u16());
 
                     let chosen = backend.endpoint;
                     let first = Forwarded { response, checkout, chosen };
                     // During an update, the other version may be able to serve what this one cannot.
-                    if visit.is_some() && let Some(spare) = spare {
-                        return Ok(Box::pin(rollout::improve(worker, route, first, spare, visit)).await);
+                    if route.is_updating && let Some(spare) = spare {
+                        return Ok(Box::pin(rollout::improve(worker, route, first, spare)).await);
                     }
                     return Ok(first);
                 }
                 Err(mut failure) => {
                     debug!(task = %backend.name, error = ?failure.error(), "a request to a backend failed");
                     let error = Error::of_request(failure.error(), progress.is_some());
-                    let unsent = failure.take_message();
-                    // Neither an unsent request nor a client's broken body is evidence against the backend's version.
-                    if unsent.is_none() && error.status().is_server_error() {
-                        backend.responses.record(Outcome::Silent(error), visit);
-                    }
-                    (error, unsent)
+                    (error, failure.take_message())
                 }
             },
             error = idle_timeout(timeout, progress.as_deref()) => return Err(error),
@@ -110,7 +100,6 @@ pub(crate) async fn forward(
                 debug!(task = %backend.name, "abandoning a request to a suspect node");
                 (Error::ConnectionTerminated, None)
             }
-            never = record_if_slow(backend, progress.as_deref(), visit), if visit.is_some() => match never {},
         };
         // Dropping these starts a probe of the backend, and ends the latency measurement as a failure.
         drop((unanswered, stopwatch));
@@ -160,19 +149,6 @@ async fn idle_timeout(timeout: Duration, upload: Option<&Progress>) -> Error {
             Some(_) | None => return Error::ResponseTimeout,
         }
     }
-}
-
-/// Counts a request as evidence against its task once it is slow. The request stays with the task, which may be
-/// executing it: a link that works only once would fail if it were sent again.
-async fn record_if_slow(
-    backend: &Upstream,
-    upload: Option<&Progress>,
-    visit: Option<Visit>,
-) -> Infallible {
-    if idle_timeout(SLOW_RESPONSE, upload).await == Error::ResponseTimeout {
-        backend.responses.record_slow(visit);
-    }
-    std::future::pending().await
 }
 
 /// Completes when the node of `backend` is suspect and that of another backend is not. A machine that loses power

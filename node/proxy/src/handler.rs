@@ -15,7 +15,6 @@ use hyper::service::Service;
 use hyper::upgrade::OnUpgrade;
 use hyper::{Method, Request, Response, StatusCode, Uri, Version};
 use parking_lot::Mutex;
-use shoal_balancer::evidence::Visit;
 
 use crate::balancer::Upstream;
 use crate::config::BUFFER_BYTES_MAX;
@@ -53,8 +52,6 @@ struct Forwarding {
     pinned: Option<Arc<Upstream>>,
     /// The client's side of the upgrade that the request asks for.
     upgrade: Option<OnUpgrade>,
-    /// Set while the route's service is updated.
-    visit: Option<Visit>,
 }
 
 impl Service<Request<Incoming>> for Handler {
@@ -82,7 +79,6 @@ impl Service<Request<Incoming>> for Handler {
                 &forwarding.route,
                 forwarding.pinned.as_ref(),
                 request,
-                forwarding.visit,
                 exchange.started,
             )
             .await;
@@ -194,9 +190,6 @@ fn decide(
         scheme: client.scheme,
         pinned: affinity::pinned(route, &head.headers).cloned(),
         upgrade: if is_upgrade { upgrade } else { None },
-        visit: route
-            .is_updating
-            .then(|| Visit::new(client.address, head.uri.path())),
     };
 
     // These come last, so that a client cannot have them removed by naming them in `Connection`.

@@ -14,10 +14,10 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
+use crate::canary::Outcome;
 use crate::canary::{self, CanaryChecks};
 use crate::config::Config;
 use crate::handshake::Accepted;
-use crate::responses::Outcome;
 use crate::router::Router;
 use crate::server;
 use crate::table::{Route, Scheme, Table};
@@ -100,7 +100,7 @@ impl Proxy {
         self.shared.verdicts_changed.notified().await;
     }
 
-    /// Requests the root of a route from one of its backends, and returns the status, or the reason why there is none.
+    /// Requests the check path of a route from one of its backends, and returns the status, or why there is none.
     /// The route need not be in the table.
     pub async fn check(&self, route: Route) -> Result<u16, String> {
         let shared = self.shared.clone();

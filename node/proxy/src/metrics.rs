@@ -13,7 +13,6 @@ use prometheus_client::metrics::counter::{ConstCounter, Counter};
 use prometheus_client::metrics::gauge::Gauge;
 
 use crate::error::Error;
-use crate::responses::History;
 
 /// Upper bounds of the latency histogram, in seconds.
 const LATENCY_BOUNDS: [f64; 13] = [
@@ -58,7 +57,6 @@ struct Counts {
     errors: BTreeMap<&'static str, u64>,
     latencies: [u64; LATENCY_BOUNDS.len()],
     latency_sum: Duration,
-    recent: History,
 }
 
 impl Metrics {
@@ -109,12 +107,6 @@ impl RouteMetrics {
         }
         counts.latencies[LATENCY_BOUNDS.partition_point(|bound| *bound < seconds)] += 1;
         counts.latency_sum += latency;
-        counts.recent = counts.recent.with(status >= 500);
-    }
-
-    /// Returns true if most of the route's last responses were server errors.
-    pub(crate) fn is_failing(&self) -> bool {
-        self.0.lock().recent.is_mostly_failures()
     }
 }
 

@@ -7,7 +7,9 @@ use std::net::Ipv4Addr;
 use std::pin::pin;
 use std::sync::Arc;
 
-use hyper::header::{ACCEPT, HOST, HeaderValue, LOCATION, SET_COOKIE, USER_AGENT};
+use hyper::header::{
+    ACCEPT, CONTENT_TYPE, HOST, HeaderValue, LOCATION, SET_COOKIE, TE, USER_AGENT,
+};
 use hyper::http::response::Parts;
 use hyper::{Method, Request, StatusCode, Uri};
 use tokio::time::{Instant, sleep, timeout};
@@ -18,12 +20,16 @@ use crate::error::Error;
 use crate::forwarded::Client;
 use crate::request_body::RequestBody;
 use crate::router::ActiveRoute;
-use crate::table::{Route, Scheme};
+use crate::table::{Protocol, Route, Scheme};
 use crate::target;
 use crate::worker::{Shared, Worker};
 
 /// Maximum number of requests in one [`visit`].
 const REDIRECTS_MAX: usize = 8;
+
+/// The media type of gRPC, and the method of its health check. Source: gRPC, `PROTOCOL-HTTP2.md`, `health-checking.md`.
+const GRPC: &str = "application/grpc";
+const GRPC_HEALTH: &str = "/grpc.health.v1.Health/Check";
 
 /// A request that awaits a backend's response. If it is dropped before that, for any reason, the backend is probed.
 pub(crate) struct Unanswered<'a> {
@@ -63,8 +69,8 @@ pub(crate) fn start(worker: &Worker, route: &Arc<ActiveRoute>, backend: &Arc<Ups
     });
 }
 
-/// Requests the root of a route and follows redirects within the route, such as to a login page. Returns the last
-/// status.
+/// Requests the check path of a route and follows redirects within the route, such as to a login page. Returns the
+/// last status.
 ///
 /// A loop counts as 508. A redirect that sets a cookie is not followed, as the probe does not store cookies.
 pub(crate) async fn visit(
@@ -72,7 +78,19 @@ pub(crate) async fn visit(
     route: &Route,
     backend: &Upstream,
 ) -> Result<u16, Error> {
-    let mut path = root(route);
+    // A gRPC server has no root page. It shows that it works by responding to a call, even with "unimplemented".
+    if route.protocol == Protocol::H2c
+        && route.check.is_none()
+        && let Ok(head) = request(shared, route, backend, Method::POST, GRPC_HEALTH).await
+        && head
+            .headers
+            .get(CONTENT_TYPE)
+            .is_some_and(|value| value.as_bytes().starts_with(GRPC.as_bytes()))
+    {
+        return Ok(head.status.as_u16());
+    }
+
+    let mut path = check_path(route);
     for _ in 0..REDIRECTS_MAX {
         let head = request(shared, route, backend, Method::GET, &path).await?;
 
@@ -87,6 +105,11 @@ pub(crate) async fn visit(
         }
     }
     Ok(StatusCode::LOOP_DETECTED.as_u16())
+}
+
+/// Returns the path by which the tasks of a route are judged, as they see it.
+pub(crate) fn check_path(route: &Route) -> String {
+    route.check.clone().unwrap_or_else(|| root(route))
 }
 
 /// Returns the root path of a route as the backend sees it.
@@ -143,6 +166,11 @@ async fn request(
         .header(USER_AGENT, "shoal-probe")
         .body(RequestBody::default())
         .map_err(|_| Error::NoRoute)?;
+    if path == GRPC_HEALTH {
+        let headers = request.headers_mut();
+        headers.insert(CONTENT_TYPE, HeaderValue::from_static(GRPC));
+        headers.insert(TE, HeaderValue::from_static("trailers"));
+    }
 
     // A probe has no client, so its forwarded headers carry the unspecified address.
     Client::new(Ipv4Addr::UNSPECIFIED.into(), scheme(route))

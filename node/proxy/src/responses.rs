@@ -1,27 +1,18 @@
-//! Records a backend's responses to visitors: its recent server errors and, during an update, the evidence for a check.
+//! Records the recent server errors in a backend's responses to visitors.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use shoal_balancer::evidence::{self, Sample, Tally, Visit};
 use tokio::time::Instant;
-
-use crate::error::Error;
 
 /// Time after its last server error at which a backend without visitors no longer counts as failing.
 const ERRORS_EXPIRY: Duration = Duration::from_secs(120);
 
-/// Maximum number of visits of each kind that a [`Sample`] keeps.
-const VISITS_MAX: usize = 64;
-
-/// The outcome of a request.
-pub(crate) type Outcome = evidence::Outcome<Error>;
-
 /// A bitmap of which of the last 32 responses were failures. The highest set bit marks the number of responses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct History(u64);
+struct History(u64);
 
 impl Default for History {
     fn default() -> Self {
@@ -33,7 +24,7 @@ impl History {
     const FULL: u64 = 1 << 32;
 
     /// Returns the history with one more response.
-    pub(crate) fn with(self, is_failure: bool) -> Self {
+    fn with(self, is_failure: bool) -> Self {
         let bits = self.0 << 1 | u64::from(is_failure);
         if bits < Self::FULL {
             return Self(bits);
@@ -48,7 +39,7 @@ impl History {
     }
 
     /// Returns true if at least three responses, and more than half of all, were failures, unless they have stopped.
-    pub(crate) fn is_mostly_failures(self) -> bool {
+    fn is_mostly_failures(self) -> bool {
         // `ilog2` is the position of the length marker, and so the number of responses.
         self.failures() >= 3 && 2 * self.failures() > self.0.ilog2() && !self.has_recovered()
     }
@@ -70,8 +61,6 @@ struct State {
     failing_since: Option<Instant>,
     /// The time and the status of the last server error.
     last_error: (Instant, u16),
-    sample: Sample<Error>,
-    tally: Tally,
 }
 
 impl Responses {
@@ -81,43 +70,21 @@ impl Responses {
             state: Mutex::new(State {
                 failing_since: None,
                 last_error: (now, 0),
-                sample: Sample::default(),
-                tally: Tally::default(),
             }),
         }
     }
 
-    /// Records the outcome of a request. Outside an update, a healthy backend costs no lock and no write.
-    pub(crate) fn record(&self, outcome: Outcome, visit: Option<Visit>) {
-        if let Outcome::Status(status) = outcome {
-            let before = History(self.history.load(Relaxed));
-            let after = before.with(outcome.is_failure());
-            if after != before {
-                self.history.store(after.0, Relaxed);
-            }
-            if outcome.is_failure() {
-                self.state.lock().last_error = (Instant::now(), status);
-            }
+    /// Records the status of a response. A healthy backend costs no lock and no write.
+    pub(crate) fn record(&self, status: u16) {
+        let is_failure = status >= 500;
+        let before = History(self.history.load(Relaxed));
+        let after = before.with(is_failure);
+        if after != before {
+            self.history.store(after.0, Relaxed);
         }
-
-        if let Some(visit) = visit {
-            self.state.lock().record_visit(outcome, visit);
+        if is_failure {
+            self.state.lock().last_error = (Instant::now(), status);
         }
-    }
-
-    /// Records that a request is still waiting for its response.
-    pub(crate) fn record_slow(&self, visit: Option<Visit>) {
-        self.record(Outcome::Silent(Error::ResponseTimeout), visit);
-    }
-
-    /// Returns the visits since the last call.
-    pub(crate) fn take_sample(&self) -> Sample<Error> {
-        std::mem::take(&mut self.state.lock().sample)
-    }
-
-    /// Returns the request counts of all updates so far.
-    pub(crate) fn tally(&self) -> Tally {
-        self.state.lock().tally
     }
 
     /// If most responses are server errors, returns the time of the call that first noticed this, and the last status.
@@ -136,30 +103,13 @@ impl Responses {
     }
 }
 
-impl State {
-    fn record_visit(&mut self, outcome: Outcome, visit: Visit) {
-        let visits = if outcome.is_failure() {
-            self.tally.failed += 1;
-            self.sample.last_failure = Some(outcome);
-            &mut self.sample.failed
-        } else {
-            self.tally.served += 1;
-            &mut self.sample.served
-        };
-
-        if visits.len() < VISITS_MAX {
-            visits.insert(visit);
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn record(responses: &Responses, status: u16, count: usize) {
         for _ in 0..count {
-            responses.record(Outcome::Status(status), None);
+            responses.record(status);
         }
     }
 

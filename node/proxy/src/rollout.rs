@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use hyper::body::Incoming;
 use hyper::{Request, Response, StatusCode};
-use shoal_balancer::evidence::Visit;
 use shoal_balancer::judge::SLOW_RESPONSE;
 use tokio::time::{Instant, timeout};
 use tracing::debug;
@@ -16,7 +15,6 @@ use crate::balancer::{self, Selected};
 use crate::connect::{self, Checkout, Forwarded};
 use crate::pool::UNREPEATABLE_IDLE_MAX;
 use crate::request_body::RequestBody;
-use crate::responses::Outcome;
 use crate::router::ActiveRoute;
 use crate::target;
 use crate::worker::Worker;
@@ -27,7 +25,6 @@ pub(crate) async fn improve(
     route: &Arc<ActiveRoute>,
     first: Forwarded,
     request: Request<RequestBody>,
-    visit: Option<Visit>,
 ) -> Forwarded {
     if !is_miss(first.response.status()) {
         return first;
@@ -37,19 +34,13 @@ pub(crate) async fn improve(
     };
 
     debug!(task = %other.name, status = %first.response.status(), "repeating a request on another version");
-    let backend = Arc::clone(&other);
-    let Ok(sent) = timeout(SLOW_RESPONSE, send(worker, other, request)).await else {
-        backend.responses.record_slow(visit);
-        return first;
-    };
-    let Some((response, checkout)) = sent else {
+    let Ok(Some((response, checkout))) = timeout(SLOW_RESPONSE, send(worker, other, request)).await
+    else {
         return first;
     };
 
     let status = response.status();
-    backend
-        .responses
-        .record(Outcome::Status(status.as_u16()), visit);
+    checkout.backend.responses.record(status.as_u16());
     if is_miss(status) {
         return first;
     }

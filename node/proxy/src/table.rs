@@ -60,6 +60,8 @@ pub struct Route {
     pub canonical: Option<String>,
     /// Whether backends get the path without the prefix.
     pub strip_prefix: bool,
+    /// The path on which new tasks are probed, as they see it; `None` means the root.
+    pub check: Option<String>,
 }
 
 /// The protocol that the backends of a route speak.

@@ -28,6 +28,13 @@ pub(super) async fn run(address: SocketAddr, pid: u32) -> PortState {
     }
 }
 
+/// Returns where the container with the process `pid` listens; `None` if its tables cannot be read.
+pub(super) async fn scan(pid: u32) -> Option<Vec<SocketAddr>> {
+    let tables = read_socket_tables(pid).await;
+    // A table without sockets still has its heading.
+    (!tables.is_empty()).then(|| listeners(&tables))
+}
+
 /// Returns the listening sockets, except that of the node's DNS resolver. Source: proc_net(5).
 fn listeners(tables: &str) -> Vec<SocketAddr> {
     let mut found = BTreeSet::new();

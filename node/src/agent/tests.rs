@@ -89,7 +89,7 @@ impl Fixture {
 
 fn kind(report: &DriverReport) -> String {
     match report {
-        DriverReport::PortProbed(_) => "probed".to_owned(),
+        DriverReport::PortProbed(_) | DriverReport::PortsScanned(_) => "probed".to_owned(),
         DriverReport::Checked => "checked".to_owned(),
         DriverReport::Prepared { .. } => "prepared".to_owned(),
         DriverReport::Pulling { received, total } => format!("pulling {received} of {total}"),

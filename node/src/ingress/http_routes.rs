@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use rustls::sign::CertifiedKey;
+use shoal_balancer::judge::Outcome;
 use shoal_containers::driver::Capacity;
 use shoal_control::network::http::table::{HttpTable, Upstream};
 use shoal_protocol::http::{
@@ -77,7 +78,7 @@ impl IngressHandle {
         self.shared.task_findings.subscribe()
     }
 
-    /// Requests the root of a route from one of its tasks. Returns `None` if there is no such route.
+    /// Requests the check path of a route from one of its tasks. Returns `None` if there is no such route.
     pub async fn check_route(&self, request: &CheckRequest) -> Option<CheckResult> {
         let table = self.http.borrow().clone();
         let mut routes = table.routes.iter();
@@ -85,8 +86,14 @@ impl IngressHandle {
             routes.find(|(route, _)| route.host == request.host && route.path == request.path)?;
 
         let route = convert_route(route, upstream, &table, self.shared.config.node);
+        let is_path_chosen = route.check.is_some();
         let result = self.proxy.check(route).await;
+
+        let outcome = result
+            .as_ref()
+            .map_or(Outcome::Silent(()), |status| Outcome::Status(*status));
         Some(CheckResult {
+            is_rejected: !outcome.is_good(request.earlier.map(Outcome::Status), is_path_chosen),
             status: result.as_ref().ok().copied(),
             error: result.err().unwrap_or_default(),
         })
@@ -285,5 +292,6 @@ fn convert_route(route: &HttpRoute, upstream: &Upstream, table: &HttpTable, here
         sticky: route.options.is_sticky,
         canonical: route.options.canonical.clone(),
         strip_prefix: route.options.strips_prefix,
+        check: route.options.check.clone(),
     }
 }

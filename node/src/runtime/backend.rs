@@ -33,7 +33,7 @@ use shoal_control::scheduling::forecast::Scene;
 use shoal_control::scheduling::preview;
 use shoal_control::status::findings::Findings;
 use shoal_control::storage::data;
-use shoal_control::storage::images::spares::Keepers;
+use shoal_control::storage::images::spares::{Keepers, Spare, stand_in};
 use shoal_control::storage::volumes::{PlannedPromotion, health, promotion};
 use shoal_identity::{Backup, Purpose, UnlockKey};
 use shoal_protocol::docker_api::{
@@ -658,6 +658,40 @@ impl ShoalBackend for NodeBackend {
                 .may_fetch(node, &digest)
         })
         .await
+    }
+
+    async fn image_keepers(&self, service: ServiceId) -> Result<BTreeSet<NodeId>, ApiError> {
+        self.read_control(move |control, _| {
+            Keepers::new(control.store(), |node| control.nodes().health(node)).of(service)
+        })
+        .await
+    }
+
+    async fn keep_image(&self, service: ServiceId, spec: &ServiceSpec) -> Result<(), ApiError> {
+        let agent = self
+            .event_loop
+            .read_member(|member| Ok(member.agent.clone()))
+            .await?;
+        let spare = Spare {
+            task: stand_in(service),
+            container: spec.task_template.container_spec.clone(),
+        };
+        agent
+            .keep_image(&spare)
+            .await
+            .map_err(|error| ApiError::unavailable(error.to_string()))
+    }
+
+    async fn unseal_credentials(
+        &self,
+        service: ServiceId,
+        sealed: Sealed,
+    ) -> Result<Zeroizing<Vec<u8>>, ApiError> {
+        let decrypted = self
+            .event_loop
+            .read_member(move |member| Ok(member.decrypt_credentials(service, &sealed)))
+            .await?;
+        decrypted.map_err(|error| ApiError::unavailable(error.to_string()))
     }
 
     async fn cluster_secret(&self) -> Result<Option<Zeroizing<String>>, ApiError> {

@@ -112,8 +112,8 @@ async fn send_request(
 /// which it is the standby, and task logs (a worker only those of its own services). It may ask its standby for a
 /// replication cycle.
 ///
-/// A manager may also read this node's problems, list and load images, manage volumes, and exec, attach or copy files
-/// in task containers, or connect to their ports.
+/// A manager may also read this node's problems, list, load and pull images, manage volumes, and exec, attach or copy
+/// files in task containers, or connect to their ports.
 fn is_allowed_for_peer(method: &Method, path: &str, is_manager: bool) -> bool {
     let task_route = path
         .strip_prefix("/tasks/")
@@ -142,6 +142,9 @@ fn is_allowed_for_peer(method: &Method, path: &str, is_manager: bool) -> bool {
                 || (path.starts_with("/shoal/services/") && path.ends_with("/logs"));
             let is_for_managers = GET_BY_MANAGERS.contains(&path) || is_volume || is_exec;
             is_for_any_node || (is_manager && is_for_managers)
+        }
+        Method::POST if path.starts_with("/shoal/services/") && path.ends_with("/pull") => {
+            is_manager
         }
         Method::POST => {
             let is_for_any_node = POST_BY_ANY_NODE.contains(&path)

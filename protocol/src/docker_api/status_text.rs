@@ -112,6 +112,9 @@ pub enum UpdateMessage<'a> {
 }
 
 impl<'a> UpdateMessage<'a> {
+    /// The start of the reason once all new tasks serve.
+    pub const WATCHING: &'static str = "watching the new version";
+
     const IN_PROGRESS: &'static str = "update in progress";
     const DUE_TO: &'static str = " due to failure or early termination of task ";
 

@@ -49,6 +49,8 @@ pub struct RouteOptions {
     pub canonical: Option<String>,
     /// True if tasks get the path without the route's prefix.
     pub strips_prefix: bool,
+    /// The path by which a release is judged, as tasks see it; `None` means the route's root.
+    pub check: Option<String>,
 }
 
 /// The source of a name's certificate.
@@ -119,7 +121,7 @@ pub enum RouteError {
     Duplicate(String),
     /// No option has this name.
     #[error(
-        "'{0}' is not an option: expected tls, protocol, hsts, timeout, sticky, canonical or strip-prefix"
+        "'{0}' is not an option: expected tls, protocol, hsts, timeout, sticky, canonical, strip-prefix or check"
     )]
     UnknownOption(String),
     /// The value of `tls` is unknown.
@@ -137,6 +139,9 @@ pub enum RouteError {
     /// The value of `canonical` has a wildcard or a path.
     #[error("expected one host name without a path")]
     Canonical,
+    /// The value of `check` is not a path.
+    #[error("expected a path such as /health, not '{}'", .0.escape_debug())]
+    Check(String),
     /// The value of `timeout` is zero.
     #[error("expected a timeout above 0, such as 5m")]
     ZeroTimeout,
@@ -265,6 +270,15 @@ fn is_path_prefix(path: &str) -> bool {
     path.len() <= PATH_BYTES_MAX && path.split('/').skip(1).all(is_path_segment)
 }
 
+/// Returns true for an absolute path, which may have a query.
+fn is_request_target(text: &str) -> bool {
+    text.starts_with('/')
+        && text.len() <= PATH_BYTES_MAX
+        && text
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"-._~@+/?=&%:,".contains(&byte))
+}
+
 fn is_path_segment(segment: &str) -> bool {
     !["", ".", ".."].contains(&segment)
         && segment
@@ -313,6 +327,8 @@ impl RouteOptions {
                 }
                 self.canonical = Some(host);
             }
+            ("check", _) if is_request_target(value) => self.check = Some(value.to_owned()),
+            ("check", _) => return Err(RouteError::Check(value.to_owned())),
             ("hsts", _) => self.hsts = Some(parse_duration(value)?),
             ("timeout", _) => {
                 let timeout = parse_duration(value)?;
@@ -415,6 +431,7 @@ mod tests {
             ("80=a.com;80.ssl=off", "expected tls"),
             ("80=a.com;80.timeout=0", "above 0"),
             ("80=a.com;80.sticky=true", "cookie or off"),
+            ("80=a.com;80.check=health", "a path such as /health"),
             ("80=a.com;80.strip-prefix=/api", "true or false"),
             ("80=a.com;80.canonical=*.a.com", "one host name"),
         ] {

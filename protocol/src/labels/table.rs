@@ -75,8 +75,8 @@ pub const DISCOVERY: Label = service(
 /// See [`crate::spec::guard`].
 pub const UPDATE: Label = service(
     "shoal.update",
-    Choice(&["guarded", "swarm"]),
-    "whether its old version [serves until the new one has proved itself](stacks.md#guarded-updates)",
+    Choice(&["auto", "guarded", "swarm"]),
+    "how [a release](deployments.md#change-the-rules) updates it; `auto` needs 0.6",
 )
 .needing(Feature {
     only_for: Some("guarded"),
@@ -87,7 +87,7 @@ pub const UPDATE: Label = service(
 pub const UPDATE_START_TIMEOUT: Label = service(
     "shoal.update.start-timeout",
     DurationBetween("1m", "24h"),
-    "timeout for a new task of a guarded update to listen, and then again to respond; 90s by default",
+    "timeout for a new task to listen, and then again to respond; by default twice what its predecessor needed, and at least 90s",
 );
 
 /// See [`crate::spec::guard`].
@@ -95,6 +95,34 @@ pub const IMPLIED_ORDER: Label = internal(
     "shoal.stack.implied-order",
     Place::Service,
     "its file does not ask for `start-first`, so a task is stopped first if its successor does not fit; `only` if it asks for the guard",
+);
+
+/// See [`crate::spec::guard`].
+pub const IMPLIED_PARALLELISM: Label = internal(
+    "shoal.stack.implied-parallelism",
+    Place::Service,
+    "its file does not set the pace of updates, so they start one extra task per node",
+);
+
+/// Marks the lock of a stack that a newer command may take.
+pub const LOCK_WAITS_FOR: Label = internal(
+    "shoal.stack.waits-for",
+    Place::File,
+    "on the lock of a stack: its holder only waits for these services",
+);
+
+/// Marks the lock of a stack that a newer command has taken.
+pub const LOCK_SUPERSEDED: Label = internal(
+    "shoal.stack.superseded",
+    Place::File,
+    "on the lock of a stack: a newer command is taking it",
+);
+
+/// Marks a rollback record that the next rollback leaves alone.
+pub const REFUSED: Label = internal(
+    "shoal.stack.refused",
+    Place::File,
+    "on a rollback record: a registry has denied the deployment after it",
 );
 
 /// See [`crate::spec::standby`].
@@ -260,6 +288,12 @@ pub const ALL: &[Label] = &[
     )
     .needing(feature("stripping a prefix", Level::INGRESS_NODES)),
     service(
+        "shoal.http.PORT.check",
+        Text("a path"),
+        "the path by which [a release](deployments.md) is judged, as its tasks see it; the route's root by default",
+    )
+    .needing(feature("a check path", Level::RELEASES)),
+    service(
         "shoal.publish.PORT",
         Text("an IP address"),
         "the only address on which nodes open that [published port](services.md#publish-a-port)",
@@ -329,6 +363,7 @@ pub const ALL: &[Label] = &[
     ),
     DATA_OF,
     IMPLIED_ORDER,
+    IMPLIED_PARALLELISM,
     internal(
         "shoal.network.id",
         Place::Network,
@@ -385,6 +420,9 @@ pub const ALL: &[Label] = &[
         "the revision of a stack whose specs it holds",
     ),
     LOCKED_BY,
+    LOCK_WAITS_FOR,
+    LOCK_SUPERSEDED,
+    REFUSED,
 ];
 
 const fn row(name: &'static str, place: Place, value: ValueType, meaning: &'static str) -> Label {

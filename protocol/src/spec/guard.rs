@@ -7,7 +7,7 @@ use super::data_class::{Event, Outcome};
 use super::{FailureAction, ServiceSpec, SpecError};
 use crate::labels::table;
 
-/// Label whose value is [`GUARDED`] or [`SWARM`], the default.
+/// Label whose value is [`AUTO`], [`GUARDED`] or [`SWARM`], the default.
 pub const UPDATE: &str = table::UPDATE.name;
 
 /// Label that marks the order `start-first` as a default rather than the user's choice. Its value is
@@ -17,8 +17,15 @@ pub const IMPLIED_ORDER: &str = table::IMPLIED_ORDER.name;
 /// Value of [`IMPLIED_ORDER`]: the user has asked for the guard.
 pub const ORDER_ONLY: &str = "only";
 
-/// Label for [`Guard::start_timeout`].
+/// Label for [`ServiceSpec::start_timeout`].
 pub const START_TIMEOUT: &str = table::UPDATE_START_TIMEOUT.name;
+
+/// Label that marks the parallelism as a default rather than the user's choice.
+pub const IMPLIED_PARALLELISM: &str = table::IMPLIED_PARALLELISM.name;
+
+/// Value of [`UPDATE`]: a new task has to listen where its predecessor did. `shoal stack` writes [`GUARDED`] instead for
+/// the services that it guards by default.
+pub const AUTO: &str = "auto";
 
 /// Value of [`UPDATE`]: updates are guarded.
 pub const GUARDED: &str = "guarded";
@@ -26,19 +33,17 @@ pub const GUARDED: &str = "guarded";
 /// Value of [`UPDATE`]: updates behave as in Swarm.
 pub const SWARM: &str = "swarm";
 
-/// Default of [`Guard::start_timeout`]. The old version serves meanwhile, so it is generous.
-const START_TIMEOUT_DEFAULT: Duration = Duration::from_secs(90);
+/// The least default of [`ServiceSpec::start_timeout`]. The old version serves meanwhile, so it is generous.
+const START_TIMEOUT_MIN: Duration = Duration::from_secs(90);
 
-/// Default of [`Guard::canary_period`].
-const CANARY_PERIOD_DEFAULT: Duration = Duration::from_secs(30);
+/// Default of [`Guard::watch`].
+const WATCH_DEFAULT: Duration = Duration::from_secs(30);
 
 /// The settings of a guarded update.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Guard {
-    /// Timeout for a new task to accept connections, and then again for it to give healthy responses.
-    pub start_timeout: Duration,
-    /// Time for which the first new task runs before any old task stops.
-    pub canary_period: Duration,
+    /// Time for which a new task is watched after it has passed, with its predecessor in reserve.
+    pub watch: Duration,
     /// True if a task is stopped first when its successor does not fit next to it.
     pub may_stop_first: bool,
 }
@@ -56,17 +61,28 @@ impl ServiceSpec {
             return None;
         }
 
-        let start_timeout = table::UPDATE_START_TIMEOUT
-            .duration(&self.labels)
-            .unwrap_or_default();
         Some(Guard {
-            start_timeout: start_timeout.unwrap_or(START_TIMEOUT_DEFAULT),
-            canary_period: self.chosen_monitor().unwrap_or(CANARY_PERIOD_DEFAULT),
+            watch: self.chosen_monitor().unwrap_or(WATCH_DEFAULT),
             may_stop_first: self.labels.contains_key(IMPLIED_ORDER),
         })
     }
 
-    /// Returns true if a client guards the updates of such a service by default, provided that it has a route.
+    /// Returns true if a task without a health check is ready only once it listens where its predecessor did.
+    pub fn checks_readiness(&self) -> bool {
+        let value = self.labels.get(UPDATE);
+        value.is_some_and(|value| value != SWARM) && !self.mode.is_job()
+    }
+
+    /// Returns the time that a new task has to listen, and then again to respond well. `needed` is how long its
+    /// predecessor took.
+    pub fn start_timeout(&self, needed: Duration) -> Duration {
+        let chosen = table::UPDATE_START_TIMEOUT
+            .duration(&self.labels)
+            .unwrap_or_default();
+        chosen.unwrap_or(START_TIMEOUT_MIN.max(needed.saturating_mul(2)))
+    }
+
+    /// Returns true if a client guards the updates of such a service by default, provided that a site needs it.
     pub fn suits_default_guard(&self) -> bool {
         self.declared_class().on(Event::Update) == Outcome::Overlap
     }

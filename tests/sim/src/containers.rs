@@ -195,6 +195,13 @@ impl Sim {
                     DriverReport::PortProbed(PortState::Closed(Vec::new()))
                 }
             },
+            DriverCall::ScanPorts { .. } => {
+                let container = self.hosts[index].containers.get(&task);
+                let is_listening =
+                    container.is_some_and(|container| container.is_listening(self.now));
+                let listener = is_listening.then(|| ([0, 0, 0, 0], 80).into());
+                DriverReport::PortsScanned(Some(Vec::from_iter(listener)))
+            }
             // No pull takes long here.
             DriverCall::CancelPull(_) => return,
         };

@@ -46,8 +46,6 @@ pub enum Invariant {
     /// Without a fault, a working version is neither rolled back nor paused.
     GoodReleaseSucceeds,
     BadReleaseFails,
-    /// A version that fails all requests is rejected even if the database is down, so that the old one fails too.
-    BadReleaseFailsDuringOutage,
     ReportedVersionRuns,
 
     // Data.

@@ -107,6 +107,7 @@ async fn request(client: &Client, route: &RouteStatus) -> Option<CheckResult> {
     let request = CheckRequest {
         host: route.host.clone(),
         path: route.path.clone(),
+        earlier: None,
     };
     client.post("/shoal/routes/check", &request).await.ok()
 }
@@ -169,6 +170,7 @@ mod tests {
         let result = |status| CheckResult {
             status,
             error: "timed out".into(),
+            is_rejected: false,
         };
 
         for (result, want) in [

@@ -4,7 +4,7 @@
 use axum::Json;
 use axum::body::Body;
 use axum::extract::{Path, Request, State};
-use axum::http::{HeaderMap, StatusCode};
+use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use base64::Engine;
 use base64::alphabet::URL_SAFE;
 use base64::engine::DecodePaddingMode;
@@ -41,7 +41,12 @@ pub(crate) struct AuthHeader {
 
 /// Parses the registry credentials of a request.
 pub(crate) fn auth_header(headers: &HeaderMap) -> Result<AuthHeader, ApiError> {
-    let Some(value) = headers.get(HEADER).filter(|value| !value.is_empty()) else {
+    auth_value(headers.get(HEADER).map(HeaderValue::as_bytes))
+}
+
+/// Parses a value of that header.
+pub(crate) fn auth_value(value: Option<&[u8]>) -> Result<AuthHeader, ApiError> {
+    let Some(value) = value.filter(|value| !value.is_empty()) else {
         return Ok(AuthHeader::default());
     };
     if value.len() > HEADER_CHARS_MAX {
@@ -52,7 +57,7 @@ pub(crate) fn auth_header(headers: &HeaderMap) -> Result<AuthHeader, ApiError> {
         return Err(ApiError::invalid(text));
     }
 
-    if let Some(auth) = parse(value.as_bytes()) {
+    if let Some(auth) = parse(value) {
         return Ok(AuthHeader {
             auth: Some(auth),
             warning: None,
@@ -84,10 +89,7 @@ fn parse(value: &[u8]) -> Option<RegistryAuth> {
 }
 
 /// Builds the request that queries a Docker Engine for the digest of an image.
-pub(crate) fn distribution_request(
-    image: &str,
-    auth: Option<&RegistryAuth>,
-) -> Result<Request, ApiError> {
+fn distribution_request(image: &str, auth: Option<&RegistryAuth>) -> Result<Request, ApiError> {
     let mut request = Request::builder().uri(format!("/distribution/{image}/json"));
     if let Some(auth) = auth {
         let json =
@@ -100,6 +102,26 @@ pub(crate) fn distribution_request(
 }
 
 impl Api {
+    /// Asks the registry about an image, with either driver.
+    pub(crate) async fn distribution(
+        &self,
+        image: &str,
+        auth: Option<&RegistryAuth>,
+    ) -> Result<Value, ApiError> {
+        if let Some(engine) = self.backend.engine() {
+            return engine
+                .forward_for_json(distribution_request(image, auth)?)
+                .await;
+        }
+
+        let resolved = self.backend.inventory().await?.resolve(image, auth).await?;
+        let descriptor = resolved.descriptor;
+        Ok(json!({
+            "Descriptor": {"mediaType": descriptor.media_type, "digest": descriptor.digest, "size": descriptor.size},
+            "Platforms": resolved.platforms,
+        }))
+    }
+
     /// Encrypts the registry credentials of a service; `None` if they are empty.
     pub(crate) async fn seal_credentials(
         &self,
@@ -133,14 +155,7 @@ pub(crate) async fn distribution(
     };
 
     let login = auth_header(&headers)?;
-    let inventory = api.backend.inventory().await?;
-    let resolved = inventory.resolve(name, login.auth.as_ref()).await?;
-
-    let descriptor = resolved.descriptor;
-    Ok(Json(json!({
-        "Descriptor": {"mediaType": descriptor.media_type, "digest": descriptor.digest, "size": descriptor.size},
-        "Platforms": resolved.platforms,
-    })))
+    api.distribution(name, login.auth.as_ref()).await.map(Json)
 }
 
 /// `POST /auth`: verifies credentials. Docker's client then stores them, and sends them with each request that needs

@@ -7,6 +7,7 @@ use axum::routing::{get, post};
 use axum::{Extension, Json, Router};
 use serde::Deserialize;
 use shoal_protocol::docker_api::{Created, Updated};
+use shoal_protocol::spec::guard::{AUTO, UPDATE};
 use shoal_protocol::spec::{ServiceSpec, rebalance};
 use shoal_protocol::write::{CredentialsChange, Write};
 use shoal_protocol::{Level, ServiceId, labels};
@@ -20,6 +21,7 @@ use crate::snapshot::{Selector, ServiceView, SnapshotQuery};
 use crate::{Api, ApiError, logs, name_generator};
 
 mod extensions;
+pub(crate) mod release;
 pub(crate) mod resolve_image;
 pub(crate) mod stack_session;
 
@@ -326,6 +328,10 @@ impl Api {
         for feature in labels::new_features(&spec, before) {
             let level = self.backend.snapshot(SnapshotQuery::default()).await?.level;
             level.require(feature.level, feature.name)?;
+        }
+        if spec.labels.get(UPDATE).is_some_and(|value| value == AUTO) {
+            let level = self.backend.snapshot(SnapshotQuery::default()).await?.level;
+            level.require(Level::RELEASES, "the label shoal.update=auto")?;
         }
         if rebalance::is_changed(&spec, before) {
             rebalance::validate(&spec)?;

@@ -477,6 +477,26 @@ impl ShoalBackend for FakeBackend {
         Ok(false)
     }
 
+    async fn image_keepers(&self, _: ServiceId) -> Result<BTreeSet<NodeId>, ApiError> {
+        Ok(BTreeSet::new())
+    }
+
+    async fn keep_image(
+        &self,
+        _: ServiceId,
+        _: &shoal_protocol::spec::ServiceSpec,
+    ) -> Result<(), ApiError> {
+        Ok(())
+    }
+
+    async fn unseal_credentials(
+        &self,
+        _: ServiceId,
+        _: Sealed,
+    ) -> Result<Zeroizing<Vec<u8>>, ApiError> {
+        Err(ApiError::not_manager())
+    }
+
     async fn cluster_secret(&self) -> Result<Option<Zeroizing<String>>, ApiError> {
         Ok(None)
     }

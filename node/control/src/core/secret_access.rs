@@ -9,7 +9,7 @@ use shoal_protocol::value::SlotTask;
 use shoal_protocol::{Kind, NodeId, ObjectId, ServiceId, TaskId, TaskState};
 
 use crate::state::store::Store;
-use crate::storage::images::spares::Keepers;
+use crate::storage::images::spares::{Keepers, stand_in};
 use crate::task::plan;
 
 /// The reason why a node does not get a secret, config or credentials.
@@ -91,7 +91,7 @@ pub fn credentials_for(
 }
 
 /// Returns the encrypted registry credentials with which `node` may pull a spare image, or `None` if its service has
-/// none. `task` is a task of that service on another node.
+/// none. `task` is a task of that service on another node, or its [`stand_in`].
 ///
 /// The caller must have authenticated `node` through its connection.
 pub fn credentials_for_spare(
@@ -105,8 +105,10 @@ pub fn credentials_for_spare(
             .iter()
             .any(|other| other.id == task && other.node != Some(node))
     });
+    let mut services = store.services().map(|(service, ..)| service);
     let kept = found
         .map(|(service, ..)| service)
+        .or_else(|| services.find(|service| stand_in(*service) == task))
         .filter(|service| keepers.of(*service).contains(&node));
     let service = kept.ok_or_else(|| {
         AccessError::NotYet(format!("node {node} keeps no spare image for task {task}"))
@@ -336,6 +338,8 @@ mod tests {
             runs: None,
             rebalance: None,
             ingress_nodes: Vec::new(),
+            skips_checks: false,
+            hold: None,
         };
         let ask = |store: &Store, node, task| credentials_for(store, NodeId(node), TaskId(task));
         assert!(

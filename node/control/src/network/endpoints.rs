@@ -61,9 +61,11 @@ pub(crate) fn of_service<'a>(
         );
     }
 
-    if let Some(verdicts) = guard::verdicts(service, store)
+    if guard::is_guarding(service, store)
         && let Some(object) = store.service(service)
     {
+        let verdicts =
+            guard::verdicts(service, store).unwrap_or_else(|| pass_by_running(&endpoints));
         assign_roles(&mut endpoints, object.update_index(), &verdicts);
     } else if let Some(template) = guard::restored_template(service, store) {
         hold_rejected(&mut endpoints, &template);
@@ -103,6 +105,16 @@ fn endpoint<'a>(
         role: Role::Serving,
         is_judged: false,
     })
+}
+
+/// Returns the verdicts for a service whose responses nobody judges.
+fn pass_by_running(endpoints: &[Endpoint<'_>]) -> Verdicts {
+    let running = endpoints
+        .iter()
+        .filter(|endpoint| endpoint.readiness != Readiness::Starting);
+    running
+        .map(|endpoint| (endpoint.task.id, Verdict::Passed))
+        .collect()
 }
 
 /// Holds back the tasks of the guarded `update` until they have passed, and then puts their predecessors in reserve.
@@ -188,6 +200,7 @@ mod tests {
             networks: Default::default(),
             keeps_data: false,
             unnamed_volumes: None,
+            startup: None,
         };
         let [old, new] = [OLD, NEW].map(|index| SlotTask {
             id: TaskId(index.into()),

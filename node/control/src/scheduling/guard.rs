@@ -38,24 +38,31 @@ pub fn verdicts(service: ServiceId, store: &Store) -> Option<Verdicts> {
 
 /// Returns whether a service has an update in progress that is judged by its responses.
 pub(crate) fn is_judging(service: ServiceId, store: &Store) -> bool {
+    is_guarding(service, store)
+        && store
+            .service_spec(service)
+            .is_some_and(|spec| !routes_of(spec, store).is_empty())
+}
+
+/// Returns whether a service has a guarded update in progress.
+pub(crate) fn is_guarding(service: ServiceId, store: &Store) -> bool {
     let (Some(object), Some(spec)) = (store.service(service), store.service_spec(service)) else {
         return false;
     };
-    let is_undecided = object
-        .progress_of_update(store.progress(service))
-        .is_some_and(|progress| {
-            matches!(
-                progress.state,
-                UpdateState::Updating | UpdateState::RollbackStarted
-            )
-        });
+    let progress = object.progress_of_update(store.progress(service));
+    let is_undecided = progress.is_some_and(|progress| {
+        matches!(
+            progress.state,
+            UpdateState::Updating | UpdateState::RollbackStarted
+        )
+    });
 
     // A rollback is not guarded, as there is nothing further to go back to.
     is_undecided
         && !object.rolled_back
+        && !object.skips_checks
         && store.level() >= Level::GUARDED_UPDATES
         && spec.guard().is_some()
-        && !routes_of(spec, store).is_empty()
 }
 
 /// Returns the template that a guarded service returns to, while it is rolled back from a version that never completed

@@ -24,6 +24,7 @@ use shoal_protocol::spec::{
 use shoal_protocol::value::{
     Progress, Rebalance, Run, ServiceObject, Slot, SlotTask, TaskMove, TaskReport, UpdateState,
 };
+use shoal_protocol::write::release::Hold;
 use shoal_protocol::{NodeId, Now, ServiceId, TaskId, TaskState, Time, WallTime};
 
 use crate::network::allocator;
@@ -77,6 +78,10 @@ pub struct Desired {
     pub kept_task: Option<TaskId>,
     /// The task that a rebalancing moves.
     pub moving: Option<TaskMove>,
+    /// True if the last update skips its checks and its watch.
+    pub skips_checks: bool,
+    /// Set while a deployment holds the service.
+    pub hold: Option<Hold>,
 }
 
 impl Desired {
@@ -127,6 +132,8 @@ impl Desired {
                 .as_ref()
                 .and_then(|runs| runs.last_failure.as_ref()?.task),
             moving: object.rebalance.as_ref().and_then(Rebalance::moving),
+            skips_checks: object.skips_checks,
+            hold: object.hold,
         };
 
         Ok(match &object.runs {

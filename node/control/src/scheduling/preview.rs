@@ -11,9 +11,9 @@ use shoal_protocol::docker_api::{
 use shoal_protocol::object::{FileSpec, SEAL_BYTES};
 use shoal_protocol::spec::{Reservations, ServiceSpec};
 use shoal_protocol::write::{CredentialsChange, Write, WriteError};
-use shoal_protocol::{Key, Kind, NodeId, ObjectId, ServiceId, Stamp};
+use shoal_protocol::{Kind, NodeId, ObjectId, ServiceId};
 
-use crate::core::catalog::write_rules::{WriteVersion, plan_write};
+use crate::core::catalog::write_rules::{WriteVersion, plan_write, rehearse};
 use crate::scheduling::forecast::Scene;
 use crate::scheduling::scheduler::{self, Cluster, Node, Refusals, Request, TaskResources};
 use crate::state::store::Store;
@@ -326,16 +326,7 @@ impl Rehearsal<'_> {
         let planned = plan_write(write, &self.store, |_| false, at)?;
 
         for (key, value) in planned.changes {
-            // The stamp only has to win the merge into this copy of the state.
-            let last = self.store.stamp(&key).or(self.store.stamp(&Key::Cluster));
-            let last = last.unwrap_or_default();
-            let stamp = Stamp {
-                seq: last.seq + 1,
-                ..last
-            };
-            self.store
-                .put(key, stamp, NodeId(0), value.as_ref())
-                .map_err(WriteError::invalid)?;
+            rehearse(&mut self.store, key, value.as_ref())?;
         }
         Ok(planned.written.warnings)
     }

@@ -33,7 +33,7 @@ pub enum Phase {
         /// for it.
         was_refused: bool,
     },
-    /// The slot is between two tasks: the old one is stopping, or the new one is starting or has yet to prove itself.
+    /// The slot is between two tasks: the old one is stopping, or the new one is starting or has yet to pass its check.
     Replacing,
     /// The update has replaced the slot's task, but no node accepts the new one.
     Unplaced,
@@ -77,6 +77,8 @@ pub struct Input<'a> {
     pub progress: Option<&'a Progress>,
     /// All slots in use with their phases.
     pub slots: &'a [(SlotName, Phase)],
+    /// True while a guard watches a new task. That delays only the end of the update.
+    pub is_watched: bool,
     /// Number of this update's tasks that have failed it.
     pub failures: usize,
     /// The last of those failed tasks, with its error.
@@ -283,7 +285,7 @@ fn continue_update(input: &Input<'_>, progress: &Progress, dirty: &[Dirty]) -> S
         .slots
         .iter()
         .any(|(_, phase)| *phase == Phase::Replacing);
-    let is_in_progress = is_replacing || has_placed_nothing(input.slots);
+    let is_in_progress = is_replacing || input.is_watched || has_placed_nothing(input.slots);
     let watched_until = pending_deadlines(input, Duration::from_nanos(input.policy.monitor)).max();
     if dirty.is_empty() && !is_in_progress && watched_until.is_none() {
         return Step::storing(completed_progress(input, progress));

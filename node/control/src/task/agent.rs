@@ -6,8 +6,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use shoal_protocol::record::SlotName;
-use shoal_protocol::spec::{OnNodeLoss, PublishedPort, TaskTemplate};
-use shoal_protocol::value::TaskReport;
+use shoal_protocol::spec::guard::UPDATE;
+use shoal_protocol::spec::{LABEL_STACK, OnNodeLoss, PublishedPort, TaskTemplate};
+use shoal_protocol::value::{Startup, TaskReport};
 use shoal_protocol::{Now, ServiceId, TaskId, TaskState, Time};
 
 use super::admission::{
@@ -60,7 +61,7 @@ struct Entry {
 /// The agent for all tasks of one node. It does nothing until [`Agent::found`] has listed the existing containers, and
 /// it keeps unwanted containers until [`Agent::sync_complete`].
 ///
-/// Its queues are bounded by the number of tasks: each has at most one call, one probe, one report and one withdrawal.
+/// Its queues are bounded by the number of tasks: each has at most one call, probe, scan, report and withdrawal.
 #[derive(Debug)]
 pub struct Agent {
     node: NodeIdentity,
@@ -75,6 +76,8 @@ pub struct Agent {
     ended: BTreeMap<TaskId, TaskReport>,
     /// The tasks that had not been reported as running when the daemon started.
     unready: BTreeSet<TaskId>,
+    /// How the tasks had started that ran when the daemon started.
+    startups: BTreeMap<TaskId, Startup>,
     /// The last time at which the lease of a volume was seen to have expired.
     lease_expired: Option<Time>,
 }
@@ -93,6 +96,7 @@ impl Agent {
             calls: VecDeque::new(),
             ended: BTreeMap::new(),
             unready: BTreeSet::new(),
+            startups: BTreeMap::new(),
             lease_expired: None,
         }
     }
@@ -105,6 +109,8 @@ impl Agent {
                 self.ended.insert(task, report);
             } else if report.state < TaskState::Running {
                 self.unready.insert(task);
+            } else if let Some(startup) = report.startup {
+                self.startups.insert(task, startup);
             }
         }
     }
@@ -173,6 +179,7 @@ impl Agent {
             FoundState::Running(running) => {
                 tracing::debug!(task = %task.short(), "adopting a container that was found running");
                 self.adopt.insert(task);
+                entry.life.scans.found = self.startups.remove(&task);
                 // A container without a health check is adopted as running, because its ports are not known yet. If the
                 // earlier daemon was still waiting for them to accept connections, that wait has to continue.
                 if running.health.is_none()
@@ -351,6 +358,10 @@ impl Agent {
             let pid = entry.life.status.pid;
             self.calls
                 .push_back((task, DriverCall::ProbePort { address, pid }));
+        }
+        if entry.life.can_be_scanned() && entry.life.scans.take_due(now.time) {
+            let pid = entry.life.status.pid;
+            self.calls.push_back((task, DriverCall::ScanPorts { pid }));
         }
         let call = call.and_then(|call| entry.driver_call(task, call, &self.node, now));
 
@@ -531,7 +542,10 @@ impl Entry {
 
         if let Ok(service) = &wanted.annotations {
             self.life.readiness.set_ports(&service.routed_ports);
-            self.life.readiness.expect_port(service.expected_port);
+            self.life.readiness.expect(service.expected_ports.clone());
+            self.life.scans.is_enabled = [LABEL_STACK, UPDATE]
+                .iter()
+                .any(|label| service.labels.contains_key(*label));
         }
         if let Ok(template) = &wanted.template {
             self.claims = Claims::new(
@@ -573,7 +587,8 @@ impl Entry {
         let wait = self
             .waits_since
             .map(|since| since + admission::next_deadline(&life.status.error));
-        [retry, wait].into_iter().flatten().min()
+        let scan = life.scans.due().filter(|_| life.can_be_scanned());
+        [retry, wait, scan].into_iter().flatten().min()
     }
 
     /// Shows in the task's report why it is not admitted yet, or rejects it once it has waited for too long.

@@ -58,8 +58,8 @@ pub struct ServiceAnnotations {
     pub labels: BTreeMap<String, String>,
     /// The ports of the task that routes forward to.
     pub routed_ports: BTreeSet<u16>,
-    /// A published port on which the task is expected to listen before it takes over from one that may still serve.
-    pub expected_port: Option<u16>,
+    /// The ports on which a task without routes is expected to listen.
+    pub expected_ports: super::readiness::ExpectedPorts,
     /// The storage that several tasks of the service may write to concurrently.
     pub sharing: Sharing,
 }

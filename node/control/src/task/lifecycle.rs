@@ -16,7 +16,8 @@ use shoal_protocol::value::TaskReport;
 use shoal_protocol::{Now, ServiceId, TaskState, Time, WallTime};
 
 use super::health::HealthStatus;
-use super::readiness::Readiness;
+use super::readiness::{ExpectedPorts, Readiness};
+use super::startup::Scans;
 use super::{DriverReport, FoundContainer, FoundState, Running};
 use crate::limits::backoff;
 
@@ -118,6 +119,8 @@ pub struct Lifecycle {
     pub start_failure: Option<(TaskState, String)>,
     /// The probes of the ports that routes forward to.
     pub readiness: Readiness,
+    /// The scans for the ports that its successor will need.
+    pub scans: Scans,
     /// True while the task is starting until these ports accept connections, since its container has no health check.
     pub waits_for_ports: bool,
     /// True if the task has failed because of a SIGKILL whose cause the driver does not know.
@@ -157,6 +160,7 @@ impl Lifecycle {
             networks: BTreeMap::new(),
             keeps_data: false,
             unnamed_volumes: None,
+            startup: None,
         };
 
         Self {
@@ -168,6 +172,7 @@ impl Lifecycle {
             unhealthy: None,
             start_failure: None,
             readiness: Readiness::default(),
+            scans: Scans::default(),
             waits_for_ports: false,
             was_killed: false,
         }
@@ -210,6 +215,15 @@ impl Lifecycle {
         ))
     }
 
+    /// Returns true if the task runs in a network of its own, so that the sockets there are its own.
+    pub(super) fn can_be_scanned(&self) -> bool {
+        self.status.state == TaskState::Running
+            && self
+                .status
+                .address
+                .is_some_and(|address| !address.is_loopback())
+    }
+
     /// Shows the result of the port probes in the task's report, and ends the wait once all ports accept connections.
     fn apply_readiness(&mut self, now: Now) {
         // The diagnosis is set again below for as long as it applies. Other errors are left alone.
@@ -220,6 +234,10 @@ impl Lifecycle {
             return;
         }
 
+        self.status.startup.clone_from(&self.scans.found);
+        if !self.waits_for_ports {
+            self.readiness.expect(ExpectedPorts::default());
+        }
         if self.status.error.is_empty()
             && let Some(diagnosis) = self.readiness.diagnosis()
         {
@@ -311,6 +329,14 @@ impl Lifecycle {
             DriverReport::Lost => self.status.address = None,
             DriverReport::Health { status, output } => self.on_health(status, &output, now),
             DriverReport::PortProbed(state) => self.readiness.record(state, now.time),
+            DriverReport::PortsScanned(listeners) => {
+                // A task that is stopping closes its ports.
+                if let Some(listeners) = listeners
+                    && !goal.stops_container()
+                {
+                    self.scans.record(&listeners, now.time);
+                }
+            }
             DriverReport::Stopped => {
                 if self.complete_call(Call::Stop) {
                     self.on_stopped(Container::Ended, goal, now);
@@ -492,6 +518,7 @@ impl Lifecycle {
         self.status.address = running.address;
         self.status.keeps_data = running.keeps_data;
         self.status.unnamed_volumes = running.unnamed_volumes;
+        self.scans.begin(now.time);
 
         match running.health {
             // Without a health check, the task counts as running only once its ports accept connections.

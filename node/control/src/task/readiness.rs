@@ -1,4 +1,4 @@
-//! Decides whether a task accepts connections on the ports of its routes, and explains why not.
+//! Decides whether a task accepts connections on the ports of its routes or of its predecessor, and explains why not.
 //!
 //! A task is never stopped because it does not listen. No timeout would suit every application, and a wrong label can
 //! be corrected while the task runs.
@@ -14,7 +14,7 @@ use shoal_protocol::docker_api::TaskBlocker;
 const ELSEWHERE_GRACE: Duration = Duration::from_secs(10);
 
 /// Time after which it is a problem that a task listens on no port at all.
-const NOWHERE_GRACE: Duration = Duration::from_secs(60);
+pub(crate) const NOWHERE_GRACE: Duration = Duration::from_secs(60);
 
 /// Upper bound on the addresses that a diagnosis names.
 const ADDRESSES_MAX: usize = 4;
@@ -28,13 +28,25 @@ pub enum PortState {
     Closed(Vec<SocketAddr>),
 }
 
+/// The ports on which a task without routes and without a health check is expected to listen.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ExpectedPorts {
+    /// The ports; empty if the task is ready once it has started.
+    pub ports: BTreeSet<u16>,
+    /// True if listening on another port will not do.
+    pub are_exact: bool,
+    /// The time that the task may take.
+    pub timeout: Duration,
+    /// True if it is overdue after that time. Otherwise it then counts as ready.
+    pub are_required: bool,
+}
+
 /// The probes of one task's ports. A port that has accepted a connection once is not probed again.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Readiness {
     /// The ports of its routes; `None` until they are known.
     ports: Option<BTreeSet<u16>>,
-    /// A port that is only expected: the wait for it also ends if the task listens elsewhere, or after a while.
-    expected: Option<u16>,
+    expected: ExpectedPorts,
     open: BTreeSet<u16>,
     /// The port whose probe is outstanding.
     probed: Option<u16>,
@@ -51,15 +63,19 @@ impl Readiness {
         }
     }
 
-    /// Sets the expected port. It applies only to a task without routes, since the ports of routes take precedence.
-    pub(super) fn expect_port(&mut self, port: Option<u16>) {
+    /// Sets the expected ports, unless the task has routes, whose ports take precedence.
+    pub(super) fn expect(&mut self, expected: ExpectedPorts) {
         let has_no_routes = self.ports.as_ref().is_some_and(BTreeSet::is_empty);
-        self.expected = if has_no_routes { port } else { None };
+        self.expected = if has_no_routes {
+            expected
+        } else {
+            ExpectedPorts::default()
+        };
     }
 
     /// Returns a port that has not accepted a connection yet.
     pub(super) fn pending_port(&self) -> Option<u16> {
-        let mut ports = self.ports.as_ref()?.iter().copied().chain(self.expected);
+        let mut ports = self.ports.as_ref()?.union(&self.expected.ports).copied();
         ports.find(|port| !self.open.contains(port))
     }
 
@@ -69,7 +85,7 @@ impl Readiness {
 
     /// Returns why a port that is overdue accepts no connections.
     pub(super) fn diagnosis(&self) -> Option<&str> {
-        self.diagnosis.as_deref()
+        self.pending_port().and(self.diagnosis.as_deref())
     }
 
     /// Returns the port to probe now, whose probe then counts as outstanding.
@@ -98,15 +114,42 @@ impl Readiness {
             }
             PortState::Closed(listeners) => {
                 let waited = now.since(*self.closed_since.get_or_insert(now));
-                if self.expected != Some(port) {
+                if self.expected.ports.contains(&port) {
+                    self.on_expected_closed(port, &listeners, waited);
+                } else {
                     self.diagnosis = diagnose(port, &listeners, waited);
-                } else if !listeners.is_empty() || waited >= NOWHERE_GRACE {
-                    // The port was only expected, so the task stops waiting for it and no problem is reported.
-                    self.open.insert(port);
                 }
             }
         }
     }
+
+    fn on_expected_closed(&mut self, port: u16, listeners: &[SocketAddr], waited: Duration) {
+        let expected = &self.expected;
+        let has_moved =
+            !expected.are_exact && listeners.iter().any(|address| !address.ip().is_loopback());
+        let is_late = waited >= expected.timeout;
+
+        if has_moved || (is_late && !expected.are_required) {
+            self.open.insert(port);
+        } else if is_late {
+            self.diagnosis = Some(format!(
+                "{}{}, but its predecessor listened on port {port}",
+                TaskBlocker::NotListening,
+                describe(listeners)
+            ));
+        }
+    }
+}
+
+fn describe(listeners: &[SocketAddr]) -> String {
+    if listeners.is_empty() {
+        return "no port".to_owned();
+    }
+    let shown = listeners
+        .iter()
+        .take(ADDRESSES_MAX)
+        .map(ToString::to_string);
+    Vec::from_iter(shown).join(", ")
 }
 
 /// Explains why `port` still accepts no connections, given the addresses on which the container listens. Returns `None`
@@ -130,14 +173,9 @@ fn diagnose(port: u16, listeners: &[SocketAddr], waited: Duration) -> Option<Str
         None => "make it listen on 0.0.0.0, and correct the label",
     };
 
-    let shown: Vec<String> = listeners
-        .iter()
-        .take(ADDRESSES_MAX)
-        .map(ToString::to_string)
-        .collect();
     Some(format!(
         "{listens_on}{}; the label says {port}; {remedy}",
-        shown.join(", ")
+        describe(listeners)
     ))
 }
 
@@ -150,22 +188,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_wait_for_an_expected_port_ends_without_a_complaint() {
-        let elsewhere = vec!["[::]:81".parse().unwrap()];
-        for (listeners, seconds, is_ready) in [
-            (vec![], 59, false),
-            (vec![], 60, true),
-            (elsewhere, 1, true),
+    fn an_expected_port_is_waited_for_as_strictly_as_the_update_demands() {
+        for (are_exact, are_required, listener, seconds, is_ready, is_overdue) in [
+            (false, false, "", 59, false, false),
+            (false, false, "", 60, true, false),
+            (false, true, "", 60, false, true),
+            (false, true, "[::]:81", 1, true, false),
+            (false, true, "127.0.0.1:80", 1, false, false),
+            (true, true, "[::]:81", 60, false, true),
         ] {
             let mut readiness = Readiness::default();
             readiness.set_ports(&BTreeSet::new());
-            readiness.expect_port(Some(80));
-            for (listeners, seconds) in [(vec![], 0), (listeners, seconds)] {
+            readiness.expect(ExpectedPorts {
+                ports: [80].into(),
+                are_exact,
+                timeout: NOWHERE_GRACE,
+                are_required,
+            });
+
+            for (listeners, seconds) in [(vec![], 0), (Vec::from_iter(listener.parse()), seconds)] {
                 assert_eq!(readiness.next_probe(), Some(80));
                 readiness.record(PortState::Closed(listeners), Time(seconds * 1000));
             }
             assert_eq!(readiness.is_ready(), is_ready);
-            assert_eq!(readiness.diagnosis(), None);
+            assert_eq!(readiness.diagnosis().is_some(), is_overdue);
         }
     }
 

@@ -68,7 +68,7 @@ async fn nothing_is_repeated_if_it_has_an_effect_or_there_is_no_other_version_to
 
 #[tokio::test]
 async fn a_slow_request_stays_with_the_new_task_until_the_timeout_of_its_route() {
-    let mut route = updating(Role::Serving, Role::Reserve, Scrutiny::Watched);
+    let mut route = updating(Role::Serving, Role::Reserve, Scrutiny::Delegated);
     route.timeout = Some(SLOW_RESPONSE + Duration::from_secs(1));
     let mut fixture = Fixture::new(route);
 

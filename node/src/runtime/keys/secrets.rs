@@ -100,7 +100,15 @@ impl Member {
         let Some((service, sealed)) = self.sealed_credentials(node, task)? else {
             return Ok(Content::default());
         };
+        self.decrypt_credentials(service, &sealed)
+    }
 
+    /// Decrypts the registry credentials of a service. Fails on a worker.
+    pub(in crate::runtime) fn decrypt_credentials(
+        &self,
+        service: ServiceId,
+        sealed: &Sealed,
+    ) -> Result<Content, AccessError> {
         let purpose = Purpose::Credentials(service);
         let decrypted = self.decrypt(purpose, sealed.key_generation, &sealed.data);
         decrypted.map_err(|error| {

@@ -346,7 +346,7 @@ fn attributes(control: &Control, task: TaskId, report: &TaskReport) -> BTreeMap<
             name: spec.name.clone(),
             labels: spec.labels.clone(),
             routed_ports: Default::default(),
-            expected_port: None,
+            expected_ports: Default::default(),
             sharing: Default::default(),
         }),
         attachments: Ok(Vec::new()),

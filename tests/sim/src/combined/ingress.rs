@@ -1,10 +1,8 @@
-//! The HTTP proxy of each node: sends probes and visitors by the node's routing table, and reports the verdicts of the
+//! The HTTP proxy of each node: sends probes by the node's routing table, and reports the verdicts of the
 //! real [`Judge`]. It stands in for the I/O in `node/proxy/src/canary.rs`.
 
 use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
 
-use shoal_balancer::evidence::{self, Sample, Tally, Visit};
 use shoal_balancer::judge::{self, Judge};
 use shoal_balancer::{Role, Rollout, Scrutiny};
 use shoal_protocol::value::Verdict;
@@ -14,10 +12,7 @@ use super::stack::Service;
 use crate::host::Host;
 use crate::{Program, Sim, Situation, trace};
 
-type Outcome = evidence::Outcome<&'static str>;
-
-/// The pages that a visitor requests from each serving task in each second.
-const PAGES: [&str; 3] = ["/cart", "/orders", "/search"];
+type Outcome = judge::Outcome<&'static str>;
 
 /// The proxies, by host and life of its daemon.
 #[derive(Default)]
@@ -27,7 +22,6 @@ pub(super) struct Ingress(BTreeMap<(usize, u64), Proxy>);
 struct Proxy {
     /// The judge of each new task, and the start of its check.
     canaries: BTreeMap<TaskId, (Judge, Time)>,
-    is_site_failing: bool,
 }
 
 /// A task in a routing table, with the response that it would give now.
@@ -70,7 +64,7 @@ impl Proxy {
             let (judge, started) = self
                 .canaries
                 .entry(backend.task)
-                .or_insert((Judge::new(self.is_site_failing), now));
+                .or_insert((Judge::new("/".to_owned(), false), now));
             if backend.is_suspect || matches!(judge.verdict(), Some(judge::Verdict::Failed(_))) {
                 continue;
             }
@@ -78,17 +72,9 @@ impl Proxy {
             let elapsed = now.since(*started);
             if backend.rollout.scrutiny == Scrutiny::Probed {
                 let baseline = old.iter().cycle().nth(elapsed.as_secs() as usize);
-                judge.on_probe(
-                    "/",
-                    backend.outcome,
-                    baseline.map(|old| old.outcome),
-                    elapsed,
-                );
+                judge.on_probe(backend.outcome, baseline.map(|old| old.outcome), elapsed);
             }
-            judge.on_visits(sample(backend), tally(&old), elapsed);
         }
-
-        self.is_site_failing = serving(backends).all(|backend| backend.outcome.is_failure());
     }
 
     fn publish(&self, sim: &mut Sim, index: usize) {
@@ -175,36 +161,7 @@ fn respond(sim: &Sim, host: usize, program: Program) -> Outcome {
 }
 
 /// Returns true if the containers of a host get responses from a database.
-pub(super) fn reaches_database(sim: &Sim, host: usize) -> bool {
+fn reaches_database(sim: &Sim, host: usize) -> bool {
     let mut databases = Service::Database.processes(sim).into_iter();
     databases.any(|(at, _)| !sim.disks.is_hung(at) && (at == host || sim.linked(host, at)))
-}
-
-/// Returns the visits of a new task in one second.
-fn sample(backend: &Backend) -> Sample<&'static str> {
-    let mut sample = Sample::default();
-    if backend.rollout.role != Role::Serving {
-        return sample;
-    }
-
-    let visits = PAGES.map(|page| Visit::new(Ipv4Addr::LOCALHOST.into(), page));
-    if backend.outcome.is_failure() {
-        sample.failed.extend(visits);
-        sample.last_failure = Some(backend.outcome);
-    } else {
-        sample.served.extend(visits);
-    }
-    sample
-}
-
-/// Counts the requests of the old tasks in one second. Those in reserve count too, as they are recalled when needed.
-fn tally(old: &[&Backend]) -> Tally {
-    let failing = old
-        .iter()
-        .filter(|backend| backend.outcome.is_failure())
-        .count();
-    Tally {
-        served: ((old.len() - failing) * PAGES.len()) as u64,
-        failed: (failing * PAGES.len()) as u64,
-    }
 }

@@ -9,7 +9,6 @@ use shoal_protocol::Time;
 use shoal_protocol::lease::LeaseId;
 use shoal_protocol::value::UpdateState;
 
-use super::ingress;
 use super::stack::{Service, Stack, VERSION_LABEL};
 use crate::{Invariant, Program, Sim, Situation, TIMEOUT, create_from, trace, update};
 
@@ -33,8 +32,6 @@ struct Release {
     /// The last time at which its write may have been on its way.
     in_flight_at: Time,
     met_fault: bool,
-    /// True if a good version, too, would have failed its requests at some time.
-    met_outage: bool,
 }
 
 /// What users were told about the versions of their services.
@@ -98,7 +95,6 @@ impl Releases {
             replaces,
             in_flight_at: sim.now,
             met_fault: false,
-            met_outage: false,
         };
         self.pending.insert(service, release);
     }
@@ -114,8 +110,6 @@ impl Releases {
             match release.status(sim, service) {
                 Status::NotWritten if sim.now.since(release.in_flight_at) > TIMEOUT => {}
                 Status::NotWritten | Status::InProgress => {
-                    release.met_outage |=
-                        (0..sim.len()).any(|host| !ingress::reaches_database(sim, host));
                     self.pending.insert(service, release);
                 }
                 Status::Ended(state) => self.finish(sim, service, &release, state),
@@ -152,7 +146,7 @@ impl Releases {
         });
         if !release.program.works() {
             self.has_accepted_bad_version = true;
-            sim.violate(release.broken_invariant(), detail);
+            sim.violate(Invariant::BadReleaseFails, detail);
         }
     }
 
@@ -207,15 +201,6 @@ impl Release {
         match progress.map(|progress| progress.state) {
             Some(UpdateState::Updating | UpdateState::RollbackStarted) | None => Status::InProgress,
             Some(state) => Status::Ended(state),
-        }
-    }
-
-    /// Returns the invariant that the success of this bad release violates.
-    fn broken_invariant(&self) -> Invariant {
-        if self.met_outage && matches!(self.program, Program::Failing | Program::Hanging) {
-            Invariant::BadReleaseFailsDuringOutage
-        } else {
-            Invariant::BadReleaseFails
         }
     }
 }

@@ -82,7 +82,7 @@ pub(super) struct Stack {
 impl Stack {
     pub(super) fn draw(random: &mut StdRng) -> Self {
         Self {
-            web_replicas: random.random_range(1..=3),
+            web_replicas: random.random_range(1..=4),
             fails_over: random.random(),
         }
     }
@@ -106,6 +106,7 @@ impl Stack {
         let mut spec = crate::spec(&name, self.replicas(service), 0);
         spec["TaskTemplate"]["ContainerSpec"] =
             json!({"Image": program.image(), "Labels": {VERSION_LABEL: version.to_string()}});
+        spec["Labels"][guard::UPDATE] = guard::AUTO.into();
 
         match service {
             Service::Web => {
@@ -114,6 +115,7 @@ impl Stack {
                     "shoal.http.80.tls": "off",
                     guard::UPDATE: guard::GUARDED,
                     guard::IMPLIED_ORDER: "true",
+                    guard::IMPLIED_PARALLELISM: "true",
                 });
                 spec["UpdateConfig"] =
                     json!({"Parallelism": 1, "Order": "start-first", "FailureAction": "rollback"});

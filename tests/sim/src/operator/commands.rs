@@ -122,6 +122,8 @@ pub(super) fn is_drawn(write: &Write) -> bool {
         Write::AdvanceSchedule { .. }
         | Write::RunJob { .. }
         | Write::RunForIngressNodes { .. }
+        | Write::Release(_)
+        | Write::Hold { .. }
         | Write::Rebalance { .. } => false,
         // These touch no task and no volume.
         Write::ResealCredentials { .. }

@@ -5,10 +5,7 @@ use shoal_sim::{Coverage, Invariant, Scenario};
 use crate::suite::{assert_covered, replayed_seed};
 
 /// Bugs that are not fixed yet, each with a seed that shows it. docs/reliability.md describes them.
-const KNOWN_BUGS: [(Invariant, u64); 2] = [
-    (Invariant::BadReleaseFailsDuringOutage, 52),
-    (Invariant::RestoreIsKept, 319),
-];
+const KNOWN_BUGS: [(Invariant, u64); 1] = [(Invariant::RestoreIsKept, 319)];
 
 #[test]
 fn releases_and_restores_report_true_results_whatever_fails() {

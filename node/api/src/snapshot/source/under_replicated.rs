@@ -294,6 +294,8 @@ mod tests {
             runs: None,
             rebalance: None,
             ingress_nodes: Vec::new(),
+            skips_checks: false,
+            hold: None,
         };
         put(Key::Service(SERVICE), NODE, Value::Service(service));
         for (number, tasks_of_slot) in (1..).zip(slots) {
@@ -331,6 +333,7 @@ mod tests {
                     networks: Default::default(),
                     keeps_data: false,
                     unnamed_volumes: None,
+                    startup: None,
                 };
                 put(Key::TaskStatus(NODE, id), NODE, Value::TaskReport(report));
             }

@@ -65,6 +65,8 @@ impl Source<'_> {
             runs: None,
             rebalance: None,
             ingress_nodes: Vec::new(),
+            skips_checks: false,
+            hold: None,
         };
         Some((object, spec, reason))
     }

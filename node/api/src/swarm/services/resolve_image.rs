@@ -23,7 +23,6 @@ use tokio::time::timeout;
 
 use self::decision::{InRegistry, Lookup, NodeImage, Step, TaggedImage};
 use crate::docker_proxy::DockerProxy;
-use crate::local::registry::distribution_request;
 use crate::server::fan_out::{CONCURRENT_NODES_MAX, query_node, target_nodes};
 use crate::snapshot::{NodeState, NodeView, SnapshotQuery};
 use crate::{Api, ApiError};
@@ -309,15 +308,7 @@ impl Api {
         tag: &str,
         auth: Option<&RegistryAuth>,
     ) -> Result<String, ApiError> {
-        let Some(engine) = self.backend.engine() else {
-            let inventory = self.backend.inventory().await?;
-            let resolved = inventory.resolve(tag, auth).await?;
-            return Ok(resolved.descriptor.digest);
-        };
-
-        let response = engine
-            .forward_for_json(distribution_request(tag, auth)?)
-            .await?;
+        let response = self.distribution(tag, auth).await?;
         Ok(response["Descriptor"]["digest"]
             .as_str()
             .unwrap_or_default()

@@ -13,7 +13,10 @@ use crate::state::store::Store;
 /// Returns whether a write may need more space: it creates an object, or changes a service without reducing its tasks.
 pub(crate) fn write_needs_space(write: &Write, store: &Store) -> bool {
     match write {
-        Write::CreateService { .. } | Write::CreateObject { .. } | Write::AdmitNode { .. } => true,
+        Write::CreateService { .. }
+        | Write::CreateObject { .. }
+        | Write::AdmitNode { .. }
+        | Write::Release(_) => true,
         Write::UpdateService { id, spec, .. } => {
             !ServiceSpec::parse(spec).is_ok_and(|new| is_scaled_down(*id, &new, store))
         }
@@ -33,6 +36,7 @@ pub(crate) fn write_needs_space(write: &Write, store: &Store) -> bool {
         | Write::RunJob { .. }
         | Write::RunForIngressNodes { .. }
         | Write::Rebalance { .. }
+        | Write::Hold { .. }
         | Write::RecordAlerts { .. }
         | Write::RaiseLevel { .. } => false,
     }

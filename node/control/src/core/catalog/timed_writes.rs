@@ -1,8 +1,11 @@
-//! The time-driven writes of the catalog lease's holder: the steps of scheduled jobs and of rebalancing.
+//! The time-driven writes of the catalog lease's holder: the steps of scheduled jobs and of rebalancing, and the
+//! expiry of holds.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use shoal_protocol::write::Write;
+use shoal_protocol::write::release::{HOLD_EXPIRY, Hold, HoldStep};
 use shoal_protocol::{Level, NodeId, ServiceId, Time, WallTime};
 
 use super::requests::Requests;
@@ -24,6 +27,8 @@ const WRITES_MAX: usize = 32;
 pub(crate) struct TimedWrites {
     next_pass: Time,
     ingress_nodes: schedule::ingress_nodes::Trigger,
+    /// The hold of each service, and the time since which it has not changed.
+    holds: BTreeMap<ServiceId, (Hold, Time)>,
     pub(crate) rebalancer: Rebalancer,
 }
 
@@ -62,13 +67,50 @@ impl TimedWrites {
                 requests.add_internal(write, now);
             }
         }
+
+        for write in self.expired_holds(store, now).into_iter().take(WRITES_MAX) {
+            requests.add_internal(write, now);
+        }
+    }
+
+    /// Returns the writes that end the holds of deployments whose clients are gone.
+    fn expired_holds(&mut self, store: &Store, now: Time) -> Vec<Write> {
+        let before = std::mem::take(&mut self.holds);
+        let mut writes = Vec::new();
+        for (id, object, spec) in store.services() {
+            let Some(hold) = object.hold else { continue };
+            let since = match before.get(&id) {
+                Some(&(seen, since)) if seen == hold => since,
+                Some(_) | None => now,
+            };
+            self.holds.insert(id, (hold, since));
+
+            if now.since(since) >= HOLD_EXPIRY {
+                tracing::info!(
+                    service = spec.name,
+                    "ending a hold that its deployment has not renewed"
+                );
+                writes.push(Write::Hold {
+                    services: vec![id],
+                    token: hold.token,
+                    step: HoldStep::End,
+                });
+            }
+        }
+        writes
     }
 }
 
 fn is_timed_write(write: &Write) -> bool {
     matches!(
         write,
-        Write::AdvanceSchedule { .. } | Write::RunForIngressNodes { .. } | Write::Rebalance { .. }
+        Write::AdvanceSchedule { .. }
+            | Write::RunForIngressNodes { .. }
+            | Write::Rebalance { .. }
+            | Write::Hold {
+                step: HoldStep::End,
+                ..
+            }
     )
 }
 

@@ -23,6 +23,7 @@ mod credentials;
 pub(super) mod level;
 mod objects;
 mod rebalance;
+mod release;
 mod schedules;
 #[cfg(test)]
 mod tests;
@@ -186,12 +187,35 @@ pub fn plan_write(
             before,
             after,
         } => rebalance::compare_and_set(*id, *version, before.as_ref(), after, store),
+        Write::Release(changes) => release::plan(changes, store, at),
+        Write::Hold {
+            services,
+            token,
+            step,
+        } => release::hold(services, *token, *step, store),
         Write::RecordAlerts { alerts } => Ok(PlannedWrite::one(
             Key::ALERTS,
             Some(Value::Alerts(alerts.clone())),
             0,
         )),
     }
+}
+
+/// Applies a planned change to a copy of the state, so that further writes can be planned on top of it.
+pub(crate) fn rehearse(
+    copy: &mut Store,
+    key: Key,
+    value: Option<&Value>,
+) -> Result<(), WriteError> {
+    // The stamp only has to win the merge into this copy.
+    let mut stamp = copy
+        .stamp(&key)
+        .or(copy.stamp(&Key::Cluster))
+        .unwrap_or_default();
+    stamp.seq += 1;
+    copy.put(key, stamp, NodeId(0), value)
+        .map(drop)
+        .map_err(WriteError::invalid)
 }
 
 fn not_found(kind: &str, id: impl std::fmt::Display) -> WriteError {
@@ -263,6 +287,8 @@ fn create_service(
         runs: None,
         rebalance: None,
         ingress_nodes: Vec::new(),
+        skips_checks: false,
+        hold: None,
     };
     Ok(schedules::with_runs(id, service, &spec, store, at)?.with_warnings(warnings))
 }
@@ -326,6 +352,8 @@ fn update_service(
         runs: None,
         rebalance: None,
         ingress_nodes: Vec::new(),
+        skips_checks: update.is_some() && current.skips_checks,
+        hold: None,
     };
     Ok(schedules::with_runs(id, service, &spec, store, at)?.with_warnings(warnings))
 }

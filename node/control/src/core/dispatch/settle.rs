@@ -511,6 +511,9 @@ impl Control {
                     if self.replica.store().level() < Level::MOUNTED_DATA {
                         report.unnamed_volumes = None;
                     }
+                    if self.replica.store().level() < Level::RELEASES {
+                        report.startup = None;
+                    }
                     debug!(task = %task.short(), state = ?report.state, error = report.error, "task reported");
                     self.write_local_record(
                         Key::TaskStatus(self.me, task),

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use shoal_protocol::record::SlotName;
-use shoal_protocol::spec::{TaskTemplate, Transport};
+use shoal_protocol::spec::TaskTemplate;
 use shoal_protocol::value::SlotTask;
 use shoal_protocol::{Key, NodeId, Now, ObjectId, ServiceId, TaskId, TaskState, Time};
 
@@ -23,6 +23,8 @@ use crate::task::{
     Agent, AgentAction, Assignment, DriverCall, DriverReport, FoundContainer, FoundState,
     NodeIdentity, PreStop, ServiceAnnotations, plan,
 };
+
+mod expected_ports;
 
 /// The tasks of this node, and those of its standalone containers that need addresses.
 #[derive(Debug)]
@@ -319,7 +321,7 @@ fn annotations(
             name: spec.name.clone(),
             labels: spec.labels.clone(),
             routed_ports: routed_ports(service, spec, task, store),
-            expected_port: expected_port(store, service, slot, task),
+            expected_ports: expected_ports::of_task(store, service, slot, task),
             sharing: spec.sharing(),
         });
     }
@@ -330,26 +332,6 @@ fn annotations(
         }
         None => "the record of the task's service has not arrived yet".to_owned(),
     })
-}
-
-/// Returns a published TCP port of a task that starts beside an older one of the same version, as after a node's loss.
-/// Without a health check, nothing else indicates when it can take over.
-fn expected_port(
-    store: &Store,
-    service: ServiceId,
-    slot: SlotName,
-    task: &SlotTask,
-) -> Option<u16> {
-    let mut ports = task.ports.iter();
-    let port = ports.find(|port| port.protocol == Transport::Tcp)?;
-
-    // A slot lists its tasks newest first.
-    let current = store.slot(service, slot)?.current();
-    let mut older = current.skip_while(|other| other.id != task.id).skip(1);
-    let template = store.template(service, task);
-    older
-        .any(|other| store.template(service, other) == template)
-        .then_some(port.target_port)
 }
 
 /// Removes the delays before a task of the node `me` stops, if no other task of its service can accept connections.

@@ -43,7 +43,7 @@ pub(super) fn of_service(
         } else if prober(endpoint.node, &judges) == Some(me) {
             Scrutiny::Probed
         } else {
-            Scrutiny::Watched
+            Scrutiny::Delegated
         };
         rollouts.insert(
             endpoint.task.id,

@@ -432,6 +432,7 @@ mod tests {
                 networks: BTreeMap::from([(NETWORK, address(*last))]),
                 keeps_data: false,
                 unnamed_volumes: None,
+                startup: None,
             };
             put(
                 store,

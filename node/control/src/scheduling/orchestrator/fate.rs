@@ -22,7 +22,9 @@ pub(super) enum Stage {
     Ready,
     /// It runs and is healthy.
     Running,
-    /// It has passed the guard of its update, if there is one.
+    /// It has passed the check of its guarded update, if there is one, and has taken over the traffic.
+    Passed,
+    /// It has also outlasted the watch.
     Proven,
 }
 
@@ -34,6 +36,7 @@ impl Stage {
             Self::Placed => "kept until its successor has a node",
             Self::Ready => "kept until its successor is ready to start",
             Self::Running => "kept until its successor runs",
+            Self::Passed => "kept until its successor responds well",
             Self::Proven => "kept until its successor has proved itself",
         }
     }
@@ -69,6 +72,9 @@ pub enum Reason {
     /// It was out of service while the cluster had no quorum.
     #[error("a provisional task took its place")]
     Provisional,
+    /// A deployment holds its service.
+    #[error("a deployment is handing over its data or ports")]
+    Held,
     /// Its slot is removed.
     #[error("its service was scaled down or removed")]
     Surplus,

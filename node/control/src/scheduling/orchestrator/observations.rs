@@ -34,8 +34,6 @@ pub struct Observations {
     pub(super) starting: BTreeMap<TaskId, Time>,
     /// Time at which each such task was first known to give good responses.
     pub(super) passed: BTreeMap<TaskId, Time>,
-    /// Service index of the last update whose version has outlasted the canary period.
-    pub(super) proven_update: u64,
     /// Time at which each task that should run was first seen to have ended.
     pub(super) ended: BTreeMap<TaskId, Time>,
     /// For each slot, the service index of its tasks and the times at which they were restarted, oldest first. A new

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::guard::Guard;
-use shoal_protocol::spec::{Availability, ModeKind, OnNodeLoss, UpdateConfig, UpdateOrder};
+use shoal_protocol::spec::{Availability, ModeKind, OnNodeLoss, UpdateConfig};
 use shoal_protocol::value::{Progress, Slot, SlotTask, TaskReport};
 use shoal_protocol::{NodeId, TaskId, TaskState, Time};
 
@@ -30,8 +30,11 @@ mod observe;
 mod pinning;
 mod replicas;
 mod restart;
+mod strategy;
 mod successor;
 mod update;
+
+use strategy::Strategy;
 
 pub(super) struct Reconciler<'a, 'w> {
     input: Input<'a>,
@@ -49,6 +52,8 @@ pub(super) struct Reconciler<'a, 'w> {
     starts_first: bool,
     /// True if the service asks for start-first, but gets stop-first because it is stateful.
     has_one_writer: bool,
+    /// True if the parallelism is one extra task per node, rather than the user's choice.
+    surges: bool,
     /// True if, in stop-first order, a task keeps running until its successor is ready to start.
     prepares: bool,
     mode: ModeKind,
@@ -83,30 +88,14 @@ impl<'a, 'w> Reconciler<'a, 'w> {
             is_job: desired.spec.mode.is_job(),
             ..Request::new(input.service, &desired.spec.task_template, &desired.ports)
         };
-        let mut policy = if desired.rolled_back {
-            desired.spec.rollback_policy()
-        } else {
-            desired.spec.update_policy()
-        };
         let requested_node = locality::find_node(desired.spec.requested_node(), cluster);
-
-        let mut starts_first = !desired.spec.mode.is_job()
-            && desired.spec.update_policy().order == UpdateOrder::StartFirst;
-        // Start-first would let two tasks of a slot write to the same data, so stateful services stop first.
-        let has_one_writer = (starts_first || policy.order == UpdateOrder::StartFirst)
-            && home::needs_stop_first(&input, desired, cluster);
-        if has_one_writer {
-            starts_first = false;
-            policy.order = UpdateOrder::StopFirst;
-        }
-
-        // A guard that nobody asked for must not stop a process that is slow to migrate its data.
-        let has_lapsed = has_one_writer && desired.spec.has_default_guard();
-        let guard = if input.guards && !has_lapsed {
-            desired.spec.guard()
-        } else {
-            None
-        };
+        let Strategy {
+            policy,
+            guard,
+            starts_first,
+            has_one_writer,
+            surges,
+        } = Strategy::new(&input, desired, cluster);
 
         Self {
             input,
@@ -120,6 +109,7 @@ impl<'a, 'w> Reconciler<'a, 'w> {
             guard,
             starts_first,
             has_one_writer,
+            surges,
             prepares: input.prepares && !desired.spec.mode.is_job(),
             mode: desired.spec.mode.kind(),
             slots: input.slots.clone(),
@@ -154,6 +144,12 @@ impl<'a, 'w> Reconciler<'a, 'w> {
         if self.desired.is_idle {
             return self.stop_obsolete_job_tasks();
         }
+        if self.desired.hold.is_some_and(|hold| hold.stops_tasks) {
+            for name in self.slots_to_reconcile() {
+                self.with_slot(name, |this, _, slot| this.hold_slot(slot));
+            }
+            return;
+        }
 
         match self.mode {
             ModeKind::Replicated { replicas } => replicas::scale(self, replicas),
@@ -172,7 +168,7 @@ impl<'a, 'w> Reconciler<'a, 'w> {
         for name in self.slots_to_reconcile() {
             self.with_slot(name, Self::reconcile_slot);
         }
-        if !self.mode.is_job() {
+        if !self.mode.is_job() && self.desired.hold.is_none() {
             self.update();
         }
     }

@@ -119,6 +119,8 @@ impl World {
             runs: None,
             rebalance: None,
             ingress_nodes: Vec::new(),
+            skips_checks: false,
+            hold: None,
             ports: ServiceSpec::read(spec).unwrap().endpoint_spec.ports.clone(),
         }
     }
@@ -381,6 +383,7 @@ fn report(state: TaskState, error: &str) -> TaskReport {
         networks: BTreeMap::new(),
         keeps_data: false,
         unnamed_volumes: None,
+        startup: None,
     }
 }
 

@@ -217,6 +217,7 @@ fn batches_follow_the_update_policy() {
             failures: 0,
             failed: None,
             refusal: None,
+            is_watched: false,
             now: at(now),
         });
         let want: Vec<SlotName> = want.into_iter().map(SlotName::Replica).collect();
@@ -400,6 +401,7 @@ fn an_update_begins_ends_and_pauses() {
             failures,
             failed: (failures > 0).then_some((TaskId(9), "")),
             refusal: None,
+            is_watched: false,
             now: at(now),
         });
         let got = step
@@ -423,6 +425,7 @@ fn messages_match_swarm() {
     let stored = progress(2, UpdateState::Updating);
     let message = |phases: &[Phase], failed: bool, refusal| {
         let input = Input {
+            is_watched: false,
             policy: &policy,
             rolls_back: false,
             change: Change::Other,
@@ -612,6 +615,7 @@ fn a_failed_update_is_rolled_back_with_the_rollback_policy() {
             failures,
             failed: (failures > 0).then_some((TaskId(9), "")),
             refusal: None,
+            is_watched: false,
             now: at(20),
         });
         let got = step.progress.map(|progress| progress.unwrap());
@@ -663,6 +667,7 @@ fn an_update_that_finds_its_slots_between_two_tasks_has_a_status() {
             failures: 0,
             failed: None,
             refusal: None,
+            is_watched: false,
             now: at(20),
         });
         assert_eq!(

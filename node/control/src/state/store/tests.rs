@@ -70,6 +70,8 @@ pub(super) fn service_object(spec: &str) -> Value {
         runs: None,
         rebalance: None,
         ingress_nodes: Vec::new(),
+        skips_checks: false,
+        hold: None,
         ports,
     })
 }
@@ -106,6 +108,7 @@ pub(super) fn report(message: &str) -> Value {
         networks: BTreeMap::new(),
         keeps_data: false,
         unnamed_volumes: None,
+        startup: None,
     })
 }
 

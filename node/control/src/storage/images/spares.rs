@@ -21,10 +21,16 @@ const COPIES_MIN: usize = 2;
 /// An image that a node should have.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Spare {
-    /// A task on another node that has the image. Registry credentials are requested on its behalf.
+    /// A task on another node that has the image, or the service's [`stand_in`]. Registry credentials are requested on
+    /// its behalf.
     pub task: TaskId,
     /// The container spec of the service.
     pub container: ContainerSpec,
+}
+
+/// Returns the ID that takes the place of a task's when credentials are requested for a service without tasks.
+pub fn stand_in(service: ServiceId) -> TaskId {
+    TaskId(service.0)
 }
 
 /// The members that are not known to be gone.

@@ -76,7 +76,7 @@ fn wanted(desired: TaskState) -> Assignment {
             name: "web".to_owned(),
             labels: BTreeMap::new(),
             routed_ports: Default::default(),
-            expected_port: None,
+            expected_ports: Default::default(),
             sharing: Default::default(),
         }),
         attachments: Ok(Vec::new()),
@@ -156,6 +156,7 @@ fn plan_of(call: &DriverCall) -> &ContainerPlan {
         | DriverCall::Stop { .. }
         | DriverCall::Remove(_)
         | DriverCall::ProbePort { .. }
+        | DriverCall::ScanPorts { .. }
         | DriverCall::CancelPull(_) => {
             panic!("{call:?} has no plan")
         }
@@ -185,7 +186,9 @@ fn answer_all_calls(agent: &mut Agent, now: Now) -> Vec<AgentAction> {
                     DriverReport::Stopped
                 }
                 DriverCall::Remove(_) => DriverReport::Removed,
-                DriverCall::ProbePort { .. } | DriverCall::CancelPull(_) => continue,
+                DriverCall::ProbePort { .. }
+                | DriverCall::ScanPorts { .. }
+                | DriverCall::CancelPull(_) => continue,
             };
             agent.handle_report(*task, report, now);
         }
@@ -367,7 +370,7 @@ fn templates_are_filled_in_for_the_node_or_reject_the_task() {
             name: "web".to_owned(),
             labels,
             routed_ports: Default::default(),
-            expected_port: None,
+            expected_ports: Default::default(),
             sharing: Default::default(),
         });
         Assignment {

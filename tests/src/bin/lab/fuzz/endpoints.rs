@@ -191,6 +191,23 @@ pub const ENDPOINTS: &[Endpoint] = &[
         )
     }),
     node("GET", "/shoal/problems", |_| plain(NO_NAMES)),
+    node("POST", "/shoal/release", |_| {
+        let spec = json!({"Name": "a", "TaskTemplate": {"ContainerSpec": {"Image": "a"}}});
+        body(
+            NO_NAMES,
+            json!({"Services": [{"ID": "a", "Version": 1, "Spec": spec}], "Token": 1, "Held": ["a"]}),
+        )
+    }),
+    node("POST", "/shoal/release/hold", |_| {
+        body(
+            NO_NAMES,
+            json!({"Services": ["a"], "Token": 1, "Step": "renew"}),
+        )
+    }),
+    node("GET", "/shoal/services/{name}/distribution", |_| {
+        plain(SERVICES)
+    }),
+    node("POST", "/shoal/services/{name}/pull", |_| plain(SERVICES)),
     node("POST", "/shoal/services/{name}/run", |_| plain(SERVICES)),
     node("GET", "/shoal/services/{name}/rebalance", |_| {
         plain(SERVICES)

@@ -41,6 +41,8 @@ fn service_object(index: u64) -> ServiceObject {
         runs: None,
         rebalance: None,
         ingress_nodes: Vec::new(),
+        skips_checks: false,
+        hold: None,
     }
 }
 

@@ -51,13 +51,22 @@ impl Reconciler<'_, '_> {
         }
     }
 
+    /// Stops the tasks of a slot while a deployment holds its service. The slot stays, and remembers its data.
+    pub(super) fn hold_slot(&mut self, slot: &mut Slot) {
+        self.remember_home(slot);
+        for position in current_positions(slot, 0) {
+            self.stop(slot, position, Reason::Held);
+        }
+        slot::forget_unplaced(slot);
+    }
+
     /// Tells a task to stop. If its node has not reported the task yet, its resources are free at once.
     pub(super) fn stop(&mut self, slot: &mut Slot, position: usize, reason: Reason) {
         let task = &slot.tasks[position];
         self.release_resources(slot, task);
 
-        // A slot whose last task has ended counts as finished, but this one needs a task if the node qualifies again.
-        let last_seen = if reason == Reason::NodeExcluded {
+        // A slot whose last task has ended counts as finished, but this one needs a task once the reason is gone.
+        let last_seen = if matches!(reason, Reason::NodeExcluded | Reason::Held) {
             None
         } else {
             self.state(task)

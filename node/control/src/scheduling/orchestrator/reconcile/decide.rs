@@ -93,10 +93,12 @@ impl Reconciler<'_, '_> {
             && !self.desired.rolled_back
             && self.runs(task)
             && !self.desired.is_updated(task);
-        let overlap = if has_guard {
-            Stage::Proven
-        } else {
+        let overlap = if !has_guard {
             Stage::Running
+        } else if self.is_reserve_full() {
+            Stage::Passed
+        } else {
+            Stage::Proven
         };
 
         // The order of the two tasks is fixed when the successor gets its node.
@@ -138,9 +140,8 @@ impl Reconciler<'_, '_> {
         }
 
         match self.state(task) {
-            Some(TaskState::Running) if self.is_canary(task) || self.keeps_assets(task) => {
-                Stage::Running
-            }
+            Some(TaskState::Running) if self.has_yet_to_pass(task) => Stage::Running,
+            Some(TaskState::Running) if self.is_watched(task) => Stage::Passed,
             Some(TaskState::Running) => Stage::Proven,
             Some(TaskState::Ready | TaskState::Starting) => Stage::Ready,
             Some(_) | None => Stage::Placed,
@@ -192,7 +193,7 @@ impl Reconciler<'_, '_> {
     }
 
     /// Returns whether a task should run, and does run on a node that is not given up.
-    fn runs(&self, task: &SlotTask) -> bool {
+    pub(super) fn runs(&self, task: &SlotTask) -> bool {
         should_run(task) && self.state(task) == Some(TaskState::Running) && !self.is_abandoned(task)
     }
 

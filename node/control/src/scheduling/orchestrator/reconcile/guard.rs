@@ -1,32 +1,31 @@
 //! Guarded updates: finds out whether a canary has proved itself or has failed.
 //!
-//! A task has proved itself once an ingress node has passed it and any task of its version has run for the canary
-//! period. Ingress nodes judge the responses; only the timeouts are decided here.
+//! A task passes with the verdict of an ingress node, and has proved itself once it has then outlasted the watch. Ingress
+//! nodes judge the responses; only the timeouts are decided here.
 
 use std::time::Duration;
 
-use shoal_protocol::docker_api::TaskBlocker;
+use shoal_protocol::docker_api::{TaskBlocker, UpdateMessage};
 use shoal_protocol::spec::guard::{Guard, START_TIMEOUT};
 use shoal_protocol::value::{Slot, SlotTask, UpdateState, Verdict};
 use shoal_protocol::{TaskState, Time};
 
 use super::Reconciler;
+use super::strategy::extra_tasks;
 use crate::status::findings::one_line;
-
-/// Time for which the last old task stays after its successor has taken over the traffic. Pages that it has just served
-/// still get their assets from it.
-const ASSET_GRACE: Duration = Duration::from_secs(5);
 
 impl Reconciler<'_, '_> {
     /// Returns the guard and the state of an update that is in progress, or has failed and awaits its rollback.
-    fn guarded_update(&self) -> Option<(Guard, UpdateState)> {
+    pub(super) fn guarded_update(&self) -> Option<(Guard, UpdateState)> {
         let progress = self.progress.as_ref()?;
         let is_undecided = matches!(
             progress.state,
             UpdateState::Updating | UpdateState::RollbackStarted
         );
         // A rollback is not guarded, as there is nothing further to go back to.
-        let is_current = progress.index == self.desired.update && !self.desired.rolled_back;
+        let is_current = progress.index == self.desired.update
+            && !self.desired.rolled_back
+            && !self.desired.skips_checks;
         (is_undecided && is_current).then_some((self.guard?, progress.state))
     }
 
@@ -34,12 +33,9 @@ impl Reconciler<'_, '_> {
         self.input.verdicts?.get(&task.id)
     }
 
-    /// Records when a new task has started and passed, and whether its version has outlasted the canary period.
+    /// Records when a new task has started and passed.
     pub(super) fn observe_canary(&mut self, task: &SlotTask, state: TaskState) {
-        let Some((guard, _)) = self.guarded_update() else {
-            return;
-        };
-        if !self.desired.is_updated(task) {
+        if self.guarded_update().is_none() || !self.desired.is_updated(task) {
             return;
         }
 
@@ -54,86 +50,126 @@ impl Reconciler<'_, '_> {
         let has_passed = match self.verdict(task) {
             Some(verdict) => *verdict == Verdict::Passed,
             // If the service's responses are not judged at all, a task passes by running.
-            None => self.input.verdicts.is_none() || self.is_overlooked(task, guard),
+            None => self.input.verdicts.is_none() || self.is_overlooked(task),
         };
         if has_passed {
             self.observations.passed.entry(task.id).or_insert(now);
         }
-
-        if let Some(&passed) = self.observations.passed.get(&task.id)
-            && self.is_due(passed + guard.canary_period)
-            && self.is_report_current(task)
-        {
-            self.observations.proven_update = self.desired.update;
-        }
     }
 
-    /// Returns whether a task of a proven version has timed out waiting for a verdict. That happens in a service with
-    /// more tasks than an ingress node reports on.
-    fn is_overlooked(&self, task: &SlotTask, guard: Guard) -> bool {
+    /// Returns whether a task has timed out waiting for a verdict, although others of its version have passed. That
+    /// happens in a service with more tasks than an ingress node reports on.
+    fn is_overlooked(&self, task: &SlotTask) -> bool {
+        let timeout = self.desired.spec.start_timeout(Duration::ZERO);
         let since = self.observations.running.get(&task.id);
-        self.observations.proven_update == self.desired.update
-            && since.is_some_and(|since| self.input.now.time.since(*since) >= guard.start_timeout)
+        let mut others = self.input.slots.values().flat_map(Slot::current);
+
+        since.is_some_and(|since| self.input.now.time.since(*since) >= timeout)
+            && others.any(|other| self.desired.is_updated(other) && !self.has_yet_to_pass(other))
     }
 
-    /// Returns whether a running task belongs to a guarded update, and has yet to prove itself.
-    pub(super) fn is_canary(&self, task: &SlotTask) -> bool {
+    /// Returns whether a task belongs to a guarded update, and has not passed.
+    pub(super) fn has_yet_to_pass(&self, task: &SlotTask) -> bool {
         let Some((_, state)) = self.guarded_update() else {
             return false;
         };
 
         let (failures, _) = self.observations.update_failures(self.desired.update);
-        // Once the update has failed, or is about to, no task counts as proven, so that the old tasks keep running.
-        let is_proven = state == UpdateState::Updating
+        // Once the update has failed, or is about to, no task counts as passed, so that the old tasks keep running.
+        let has_passed = state == UpdateState::Updating
             && !self.policy.is_exceeded_by(failures, self.input.slots.len())
-            && self.observations.proven_update == self.desired.update
-            && self.observations.passed.contains_key(&task.id);
-        self.desired.is_updated(task) && !is_proven
+            && self.observations.passed.contains_key(&task.id)
+            && self.is_report_current(task);
+        self.desired.is_updated(task) && !has_passed
     }
 
-    /// Returns whether a slot keeps a guarded update from continuing, although its newest task runs.
-    pub(super) fn is_being_proved(&self, slot: &Slot, task: &SlotTask) -> bool {
-        self.is_canary(task) || (self.guarded_update().is_some() && slot.current().count() > 1)
+    /// Returns whether a task has passed its guarded update, and its watch is not over.
+    pub(super) fn is_watched(&self, task: &SlotTask) -> bool {
+        match (
+            self.guarded_update(),
+            self.observations.passed.get(&task.id),
+        ) {
+            (Some((guard, _)), Some(&passed)) => {
+                self.desired.is_updated(task) && !self.is_due(passed + guard.watch)
+            }
+            (None, _) | (_, None) => false,
+        }
     }
 
-    /// Returns what the first unproven task waits for, for the message of the update.
-    pub(super) fn pending_proof(&self) -> Option<String> {
-        let (guard, _) = self.guarded_update()?;
+    /// Returns whether the other slots have enough old tasks for the reserve. The slot that is being reconciled is not
+    /// in `self.slots`.
+    pub(super) fn is_reserve_full(&self) -> bool {
+        let tasks = self.slots.values().flat_map(Slot::current);
+        let mut old = tasks.filter(|task| !self.desired.is_updated(task) && self.serves(task));
+        old.nth(extra_tasks(self.cluster) - 1).is_some()
+    }
+
+    /// Returns whether another slot has a new task that does not serve yet.
+    pub(super) fn is_another_starting(&self) -> bool {
         let mut tasks = self.slots.values().flat_map(Slot::current);
-        let task = tasks.find(|task| self.serves(task) && self.is_canary(task))?;
-
-        Some(match self.verdict(task) {
-            Some(Verdict::Waiting(cause)) => {
-                format!("waiting for a good response: {}", one_line(cause))
-            }
-            _ if self.observations.passed.contains_key(&task.id) => {
-                format!(
-                    "watching the new version for {} s",
-                    guard.canary_period.as_secs()
-                )
-            }
-            _ => "waiting for a good response".to_owned(),
+        tasks.any(|task| {
+            task.node.is_some()
+                && self.desired.is_updated(task)
+                && (!self.runs(task) || self.has_yet_to_pass(task))
         })
     }
 
-    /// Returns whether the predecessor of a task is the last of its version, and pages may still need its assets.
-    pub(super) fn keeps_assets(&self, task: &SlotTask) -> bool {
-        let Some(&passed) = self.observations.passed.get(&task.id) else {
-            return false;
-        };
+    /// Returns what a guarded update waits for, for its message.
+    pub(super) fn pending_proof(&self) -> Option<String> {
+        let (guard, _) = self.guarded_update()?;
+        let mut newest = self.slots.values().filter_map(|slot| slot.current().next());
 
-        // The task's own slot is not in `self.slots` while it is reconciled, so its predecessor is not counted.
-        let is_last = !self
-            .slots
-            .values()
-            .flat_map(Slot::current)
-            .any(|other| self.serves(other) && !self.desired.is_updated(other));
-        self.input.verdicts.is_some() && is_last && !self.is_due(passed + ASSET_GRACE)
+        if let Some(task) = newest
+            .clone()
+            .find(|task| self.runs(task) && self.has_yet_to_pass(task))
+        {
+            return Some(match self.verdict(task) {
+                Some(Verdict::Waiting(cause)) => {
+                    format!("waiting for a good response: {}", one_line(cause))
+                }
+                Some(_) | None => "waiting for a good response".to_owned(),
+            });
+        }
+
+        let all_serve = newest.all(|task| self.runs(task) && self.desired.matches(task));
+        all_serve.then(|| {
+            format!(
+                "{} for {} s",
+                UpdateMessage::WATCHING,
+                guard.watch.as_secs()
+            )
+        })
+    }
+
+    /// Returns the longest time that an old task took to listen and to pass.
+    fn time_needed(&self) -> Duration {
+        let mut longest = Duration::ZERO;
+        for slot in self.input.slots.values() {
+            for task in slot
+                .tasks
+                .iter()
+                .filter(|task| !self.desired.is_updated(task))
+            {
+                let Some(report) = self.report(task) else {
+                    continue;
+                };
+                let Some(startup) = &report.startup else {
+                    continue;
+                };
+
+                let to_pass = match slot.passed {
+                    Some((id, passed)) if id == task.id => passed.since(report.since),
+                    Some(_) | None => Duration::ZERO,
+                };
+                longest = longest.max(Duration::from_secs(startup.seconds.into()) + to_pass);
+            }
+        }
+        longest
     }
 
     /// Returns why the new task at `position` has failed its guarded update, if it has.
     pub(super) fn canary_failure(&self, slot: &Slot, position: usize) -> Option<String> {
-        let (guard, state) = self.guarded_update()?;
+        let (_, state) = self.guarded_update()?;
         let task = &slot.tasks[position];
         // The end of a task is counted when it is observed.
         if !self.desired.is_updated(task) || self.state(task).is_some_and(TaskState::is_terminal) {
@@ -159,11 +195,12 @@ impl Reconciler<'_, '_> {
             TaskState::Running => self.wait_for_verdict(task)?,
             _ => return None,
         };
-        if !self.is_due(since + guard.start_timeout) {
+        let timeout = self.desired.spec.start_timeout(self.time_needed());
+        if !self.is_due(since + timeout) {
             return None;
         }
 
-        let seconds = guard.start_timeout.as_secs();
+        let seconds = timeout.as_secs();
         Some(format!(
             "not ready after {seconds} s: {cause} (the label {START_TIMEOUT} allows more time)"
         ))

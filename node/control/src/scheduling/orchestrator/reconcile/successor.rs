@@ -125,7 +125,8 @@ impl Reconciler<'_, '_> {
             Ok(placed) => return Ok((placed, stops_first)),
             Err(refusal) => refusal,
         };
-        if stops_first || !self.may_stop_first() {
+        // Only extra tasks start several at once.
+        if stops_first || !self.may_stop_first() || (self.surges && self.is_another_starting()) {
             return Err(refusal);
         }
 

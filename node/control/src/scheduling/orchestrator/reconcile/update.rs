@@ -30,6 +30,11 @@ impl Reconciler<'_, '_> {
         let refusal = self.refusal(&phases).or_else(|| self.pending_proof());
         let (failures, failed) = self.observations.update_failures(self.desired.update);
         let failed = failed.map(|id| (id, self.error_of_task(id)));
+        let is_watched = self
+            .slots
+            .values()
+            .flat_map(Slot::current)
+            .any(|task| self.is_watched(task));
         let step = updater::step(&updater::Input {
             policy: &self.policy,
             rolls_back: self.desired.rolled_back,
@@ -37,6 +42,7 @@ impl Reconciler<'_, '_> {
             change: self.change(),
             progress: self.progress.as_ref(),
             slots: &phases,
+            is_watched,
             failures,
             failed: failed.as_ref().map(|(id, error)| (*id, error.as_str())),
             refusal: refusal.as_deref(),
@@ -126,7 +132,7 @@ impl Reconciler<'_, '_> {
             Some(state) if state.is_terminal() && slot::is_held_back(task) => Phase::Unplaced,
             Some(state) if self.has_attempts_left(name, slot, position, state) => Phase::Replacing,
             Some(state) if state.is_terminal() => Phase::Settled,
-            Some(TaskState::Running) if self.is_being_proved(slot, task) => Phase::Replacing,
+            Some(TaskState::Running) if self.has_yet_to_pass(task) => Phase::Replacing,
             // It may have crashed since its node fell silent.
             Some(TaskState::Running)
                 if self.desired.is_updated(task) && !self.is_report_current(task) =>

@@ -1,4 +1,5 @@
-use shoal_protocol::value::Verdict;
+use shoal_protocol::value::{Startup, Verdict};
+use shoal_protocol::write::release::Hold;
 
 use super::*;
 
@@ -58,19 +59,36 @@ impl World {
     }
 }
 
+/// Like [`guarded`], but the user has not chosen the parallelism.
+fn surging(replicas: u32, image: &str, more: &str) -> String {
+    guarded(replicas, image, more).replace(
+        r#""Labels":{"#,
+        r#""Labels":{"shoal.stack.implied-parallelism":"true","#,
+    )
+}
+
+/// Begins an update of such a service on three nodes.
+fn with_surge(replicas: u32, more: &str) -> World {
+    let mut world = World::new(3, &surging(replicas, "a", more));
+    world.settle();
+    world.verdicts = Some(Verdicts::new());
+    world.set(&surging(replicas, "b", more));
+    world.settle();
+    world
+}
+
 #[test]
-fn no_old_task_stops_until_the_canary_has_passed_and_run_for_its_period() {
+fn with_a_chosen_parallelism_each_pass_starts_the_next_task_and_the_watches_overlap() {
     let mut world = with_canary(3);
     world.after(60);
-    assert_eq!(
-        world.images(),
-        ["b", "a", "a", "a"],
-        "no verdict is no proof"
-    );
+    for want in ["baaa", "babaa", "bababa"] {
+        assert_eq!(world.images().concat(), want);
+        assert!(!world.update_message().contains("watching"));
+        world.judge(&Verdict::Passed);
+    }
 
-    world.judge(&Verdict::Passed);
     world.after(29);
-    assert_eq!(world.images(), ["b", "a", "a", "a"]);
+    assert_eq!(world.images().concat(), "bababa");
     assert!(
         world
             .update_message()
@@ -78,20 +96,97 @@ fn no_old_task_stops_until_the_canary_has_passed_and_run_for_its_period() {
     );
 
     world.after(1);
-    assert_eq!(world.images(), ["b", "b", "a", "a"]);
-    world.judge(&Verdict::Passed);
-    assert_eq!(world.images(), ["b", "b", "b", "a"]);
-
-    world.judge(&Verdict::Passed);
-    assert_eq!(
-        world.images(),
-        ["b", "b", "b", "a"],
-        "pages need their assets"
-    );
-    assert_eq!(world.update_state(), Some(UpdateState::Updating));
-    world.after(5);
-    assert_eq!(world.images(), ["b", "b", "b"]);
+    assert_eq!(world.images().concat(), "bbb");
     assert_eq!(world.update_state(), Some(UpdateState::Completed));
+}
+
+#[test]
+fn an_update_runs_one_extra_task_per_node_and_the_last_old_ones_are_the_reserve() {
+    let mut world = with_surge(7, "");
+    for new in [3, 6, 7, 7] {
+        let images = world.images().concat();
+        assert_eq!((images.matches('b').count(), images.len()), (new, 10));
+        world.judge(&Verdict::Passed);
+    }
+
+    world.after(30);
+    assert_eq!(world.images().concat(), "bbbbbbb");
+}
+
+#[test]
+fn tasks_that_fit_only_in_place_of_their_predecessors_are_replaced_one_at_a_time() {
+    let mut world = with_surge(
+        3,
+        r#","Resources":{"Reservations":{"MemoryBytes":700000000}}"#,
+    );
+    for old in [2, 1, 0] {
+        assert_eq!(world.images().concat().matches('a').count(), old);
+        world.judge(&Verdict::Passed);
+    }
+
+    world.after(30);
+    assert_eq!(world.update_state(), Some(UpdateState::Completed));
+}
+
+#[test]
+fn an_update_that_skips_its_checks_needs_no_verdict_and_no_watch() {
+    let mut world = with_surge(4, "");
+    world.desired.as_mut().unwrap().skips_checks = true;
+    world.settle();
+    assert_eq!(world.images().concat(), "bbbb");
+    assert_eq!(world.update_state(), Some(UpdateState::Completed));
+}
+
+/// Begins the update of one replica whose task has started in this way.
+fn after_startup(ports: &[u16], seconds: u32) -> World {
+    let mut world = World::new(3, &guarded(1, "a", ""));
+    world.settle();
+    for report in world.reports.values_mut() {
+        report.startup = Some(Startup {
+            ports: ports.iter().copied().collect(),
+            seconds,
+        });
+    }
+    world.verdicts = Some(Verdicts::new());
+    world.set(&guarded(1, "b", ""));
+    world
+}
+
+#[test]
+fn a_task_gets_twice_the_time_that_its_predecessor_needed() {
+    let mut world = after_startup(&[80], 120);
+    world.settle();
+    world.after(239);
+    assert_eq!(world.update_state(), Some(UpdateState::Updating));
+    world.after(1);
+    assert!(world.update_message().contains("not ready after 240 s"));
+}
+
+#[test]
+fn a_dependency_that_listens_on_no_port_stops_first() {
+    let mut world = after_startup(&[], 0);
+    world.plan();
+    assert_eq!(world.current()[0].1.desired, TaskState::Ready);
+}
+
+#[test]
+fn a_hold_stops_the_tasks_or_only_the_update_until_it_ends() {
+    for (stops_tasks, want) in [(true, ""), (false, "aa")] {
+        let mut world = World::new(3, &spec(2, "a", ""));
+        world.settle();
+        world.set(&spec(2, "b", ""));
+        world.desired.as_mut().unwrap().hold = Some(Hold {
+            token: 1,
+            renewals: 0,
+            stops_tasks,
+        });
+        world.settle_and_wait(10);
+        assert_eq!(world.images().concat(), want);
+
+        world.desired.as_mut().unwrap().hold = None;
+        world.settle_and_wait(10);
+        assert_eq!(world.images().concat(), "bb");
+    }
 }
 
 #[test]

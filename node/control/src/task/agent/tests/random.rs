@@ -162,7 +162,12 @@ impl World {
                 self.containers.remove(&task);
                 DriverReport::Removed
             }
-            (_, DriverCall::CancelPull(_) | DriverCall::ProbePort { .. }) => {
+            (
+                _,
+                DriverCall::CancelPull(_)
+                | DriverCall::ProbePort { .. }
+                | DriverCall::ScanPorts { .. },
+            ) => {
                 unreachable!("it is never outstanding")
             }
         };

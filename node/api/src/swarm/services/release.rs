@@ -1,0 +1,133 @@
+//! `/shoal/release`: the holds of a deployment, and its changes of several services at once.
+
+use axum::Json;
+use axum::extract::State;
+use shoal_protocol::docker_api::{Created, HoldRequest, ReleaseRequest, ReleasedService};
+use shoal_protocol::write::Write;
+use shoal_protocol::write::release::{Release, ServiceChange};
+use shoal_protocol::{Level, ServiceId};
+
+use crate::local::registry;
+use crate::server::query;
+use crate::snapshot::SnapshotQuery;
+use crate::{Api, ApiError};
+
+/// `POST /shoal/release/hold`.
+pub(crate) async fn hold(State(api): State<Api>, body: String) -> Result<Json<()>, ApiError> {
+    let HoldRequest {
+        services,
+        token,
+        step,
+    } = query::json_body(&body)?;
+    api.require_releases().await?;
+
+    let services = parse_ids(&services)?;
+    api.backend
+        .write(Write::Hold {
+            services,
+            token,
+            step,
+        })
+        .await?;
+    Ok(Json(()))
+}
+
+/// `POST /shoal/release`.
+pub(crate) async fn write(State(api): State<Api>, body: String) -> Result<Json<Created>, ApiError> {
+    let request: ReleaseRequest = query::json_body(&body)?;
+    api.require_releases().await?;
+
+    let mut release = Release {
+        token: request.token,
+        held: parse_ids(&request.held)?,
+        skips_checks: request.skips_checks,
+        ..Release::default()
+    };
+    let mut warnings = Vec::new();
+    for service in request.services {
+        let is_deferred = service.is_deferred;
+        let change = api.prepare_change(service, &mut warnings).await?;
+        if is_deferred {
+            release.deferred.push(change.id);
+        }
+        release.changes.push(change);
+    }
+    let Some(last) = release.changes.last().map(|change| change.id) else {
+        return Err(ApiError::invalid("a release needs at least one service"));
+    };
+
+    let written = api
+        .backend
+        .write(Write::Release(Box::new(release.clone())))
+        .await?;
+    for change in release.changes {
+        let index = if change.spec.is_some() {
+            written.index
+        } else {
+            0
+        };
+        api.wait_for_service(change.id, index).await;
+    }
+
+    warnings.extend(written.warnings);
+    Ok(Json(Created {
+        id: last.to_string(),
+        warnings,
+    }))
+}
+
+fn parse_ids(ids: &[String]) -> Result<Vec<ServiceId>, ApiError> {
+    ids.iter()
+        .map(|id| id.parse().map_err(|_| ApiError::not_found("service", id)))
+        .collect()
+}
+
+impl Api {
+    async fn require_releases(&self) -> Result<(), ApiError> {
+        let level = self.backend.snapshot(SnapshotQuery::default()).await?.level;
+        Ok(level.require(Level::RELEASES, "this kind of deployment")?)
+    }
+
+    /// Checks a spec, resolves its image and seals its login, as a single creation or update would.
+    async fn prepare_change(
+        &self,
+        service: ReleasedService,
+        warnings: &mut Vec<String>,
+    ) -> Result<ServiceChange, ApiError> {
+        let before = match service.id.as_str() {
+            "" => None,
+            id => Some(self.service(id, false).await?.1),
+        };
+        let mut change = ServiceChange {
+            id: before
+                .as_ref()
+                .map_or(ServiceId(rand::random()), |before| before.id),
+            version: before.is_some().then_some(service.version),
+            spec: None,
+            credentials: None,
+        };
+        let Some(spec) = service.spec else {
+            return Ok(change);
+        };
+
+        let before = before.as_ref().map(|before| &before.spec);
+        let login = registry::auth_value(service.registry_auth.as_deref().map(str::as_bytes))?;
+        let mut spec = self.validate_spec(spec, before).await?;
+        let image_warning = self
+            .resolve_image(
+                change.id,
+                &mut spec,
+                before,
+                service.resolve_image,
+                login.auth.as_ref(),
+            )
+            .await?;
+        warnings.extend(login.warning.into_iter().chain(image_warning));
+
+        change.spec = Some(spec.to_json());
+        if let Some(auth) = login.auth {
+            change.credentials = Some(self.seal_credentials(change.id, &auth).await?);
+        }
+        Ok(change)
+    }
+}

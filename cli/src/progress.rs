@@ -7,7 +7,6 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use shoal_protocol::TaskState;
 use shoal_protocol::docker_api::{CompletedRollback, Service, Task, UpdateMessage};
-use shoal_protocol::spec::guard::START_TIMEOUT;
 use shoal_protocol::spec::{ModeKind, RestartCondition, ServiceSpec};
 use shoal_protocol::value::UpdateState;
 use tokio::sync::Semaphore;
@@ -126,6 +125,7 @@ pub(crate) async fn wait(
 }
 
 /// A service that was created or changed.
+#[derive(Clone)]
 pub(crate) struct Changed {
     pub(crate) id: String,
     pub(crate) name: String,
@@ -139,11 +139,13 @@ pub(crate) struct StackOutcome<'a> {
     pub(crate) is_interrupted: bool,
 }
 
-/// Waits for all services of a stack concurrently, as [`wait`] does for one, until the watchdog gives up.
+/// Waits for all services of a stack concurrently, as [`wait`] does for one, until the watchdog gives up, or a service
+/// fails whose failure `is_final`.
 pub(crate) async fn wait_for_stack<'a>(
     client: &Client,
     services: &'a [Changed],
     watchdog: &Watchdog,
+    is_final: impl Fn(&Changed) -> bool,
     quiet: bool,
 ) -> StackOutcome<'a> {
     let names: Vec<&str> = services.iter().map(|service| &*service.name).collect();
@@ -168,8 +170,19 @@ pub(crate) async fn wait_for_stack<'a>(
         });
     let mut waits: FuturesUnordered<_> = waits.collect();
 
+    let collect = async {
+        while let Some(failure) = waits.next().await {
+            failures.extend(failure);
+            if failures
+                .last()
+                .is_some_and(|(service, _)| is_final(service))
+            {
+                break;
+            }
+        }
+    };
     let is_interrupted = tokio::select! {
-        () = async { while let Some(failure) = waits.next().await { failures.extend(failure) } } => false,
+        () = collect => false,
         _ = tokio::signal::ctrl_c() => true,
     };
     drop(waits);
@@ -201,7 +214,7 @@ pub(crate) async fn read(
 }
 
 /// Reads a service as [`read`] does, but retries during an outage, since an update continues while the daemon restarts.
-async fn read_through_restart(
+pub(crate) async fn read_through_restart(
     client: &Client,
     changed: &Changed,
 ) -> Result<(Service, Vec<Task>), CliError> {
@@ -235,8 +248,7 @@ async fn converge(
         let (service, tasks) = read_through_restart(client, changed).await?;
         drop(permit);
 
-        observations.has_own_limit =
-            service.spec.labels.contains_key(START_TIMEOUT) && is_updating(&service);
+        observations.note_limit(&service);
         let verdict = if !service.spec.mode.is_job() {
             convergence.observe(changed, &service, &tasks, display)
         } else if service.schedule().is_some() {
@@ -499,7 +511,7 @@ fn slot_remark(task: &Task, predecessor: Option<&Task>) -> String {
 }
 
 /// Returns what the update of a service is waiting for; empty if it does not report that.
-fn wait_of(service: &Service) -> &str {
+pub(crate) fn wait_of(service: &Service) -> &str {
     let update = service.update_status.as_ref();
     match update.and_then(|update| UpdateMessage::parse(&update.message)) {
         Some(UpdateMessage::InProgress { reason }) => reason,

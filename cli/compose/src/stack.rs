@@ -57,6 +57,8 @@ pub struct StackService {
     pub spec: ServiceSpec,
     /// The conditions to wait for before the service is created or updated.
     pub after: Vec<Dependency>,
+    /// The names in the cluster of all services that it depends on or links to.
+    pub needs: Vec<String>,
     /// True if another service waits for this one to complete.
     pub is_one_shot: bool,
     /// True for `network_mode: host`, which lets services reach each other on Compose's single host.
@@ -108,6 +110,8 @@ pub struct ExplicitSettings {
     pub failure_action: bool,
     /// True if it has `rollback_config.order`.
     pub rollback_order: bool,
+    /// True if it has a parallelism or a delay, for updates or for rollbacks.
+    pub pace: bool,
 }
 
 /// The meaning of a named volume for the replicas of a service that has no label for it.

@@ -24,6 +24,7 @@ mod outcome;
 mod plan;
 mod project;
 mod ps;
+mod release;
 mod remarks;
 mod renames;
 mod revisions;

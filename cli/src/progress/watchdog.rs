@@ -8,8 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use shoal_protocol::TaskState;
-use shoal_protocol::docker_api::{Task, TaskBlocker};
+use shoal_protocol::docker_api::{Service, Task, TaskBlocker};
 use shoal_protocol::spec::RestartCondition;
+use shoal_protocol::value::UpdateState;
 
 use super::{newest_by_slot, remark, slot_key};
 
@@ -34,8 +35,8 @@ pub(crate) struct Watchdog {
 /// What the watchdog has seen of one service.
 #[derive(Default)]
 pub(crate) struct Observations {
-    /// True while the cluster enforces a start timeout that the user has set.
-    pub(super) has_own_limit: bool,
+    /// True while the cluster enforces a start timeout.
+    has_own_limit: bool,
     /// The IDs of the tasks that have exited; `None` before the first poll, whose exited tasks do not count.
     ended: Option<BTreeSet<String>>,
     /// The number of failed attempts by slot.
@@ -177,6 +178,12 @@ fn is_failed_attempt(task: &Task) -> bool {
 }
 
 impl Observations {
+    /// Notes whether the guard of a service's update limits the start of its tasks.
+    pub(crate) fn note_limit(&mut self, service: &Service) {
+        self.has_own_limit =
+            service.spec.guard().is_some() && service.update_state() == Some(UpdateState::Updating);
+    }
+
     /// Counts the tasks that have exited since the last poll. Returns one of them whose slot is in a crash loop that
     /// its restart policy does not limit.
     fn count_attempts<'a>(&mut self, tasks: &'a [Task]) -> Option<&'a Task> {

@@ -7,7 +7,7 @@ use shoal_protocol::image::{Reference, is_origin_unknown};
 use shoal_protocol::spec::{Platform, TaskTemplate};
 
 use super::RegistryArgs;
-use crate::client::Client;
+use crate::client::{Client, escape};
 use crate::error::CliError;
 
 /// Resolves each reference once, so that the services of a deployment that share a tag get the same image.
@@ -52,7 +52,7 @@ pub(crate) struct Unpinned {
     /// True if the registry requires a login, or rejected the one that was sent.
     pub(crate) is_denied: bool,
     /// True if the daemon's node has an image under the tag that may have been loaded.
-    may_be_loaded: bool,
+    pub(crate) may_be_loaded: bool,
 }
 
 impl Unpinned {
@@ -107,6 +107,28 @@ impl Resolver {
             }
             Resolution::Failed(unpinned) => Ok(Some(unpinned)),
         }
+    }
+
+    /// Pins an image that the registry has denied, with the login that the cluster has stored for a service. Returns
+    /// false if that fails too.
+    pub(crate) async fn pin_as_service(
+        client: &Client,
+        template: &mut TaskTemplate,
+        service: &str,
+    ) -> bool {
+        let image = &template.container_spec.image;
+        let path = format!(
+            "/shoal/services/{}/distribution?image={}",
+            escape(service),
+            escape(image)
+        );
+        let (Some(reference), Ok(distribution)) =
+            (Reference::parse(image), client.get(&path).await)
+        else {
+            return false;
+        };
+        write(template, reference, distribution);
+        true
     }
 }
 

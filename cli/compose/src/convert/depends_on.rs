@@ -50,6 +50,15 @@ pub(super) fn conditions(context: &Context<'_>, key: &str, service: &Service) ->
     conditions
 }
 
+/// Returns the names of the services that a service depends on in any way.
+pub(super) fn needs(context: &Context<'_>, service: &Service) -> Vec<String> {
+    let mut keys = predecessors(service, true);
+    keys.retain(|key| context.project.services.contains_key(*key));
+    keys.into_iter()
+        .map(|key| context.service_name(key))
+        .collect()
+}
+
 /// Returns the services whose completion another one waits for, in any profile.
 pub(super) fn one_shots(project: &Project) -> BTreeSet<&str> {
     project

@@ -39,6 +39,7 @@ pub(super) fn convert(
             .checked()
             .map_err(|error| Fault::new(error.to_string()))?,
         after: depends_on::conditions(context, key, service),
+        needs: depends_on::needs(context, service),
         is_one_shot: context.one_shots.contains(key),
         has_host_network: networks::node_network(service) == Some("host"),
         replica_volumes: replica_volumes(context, service),
@@ -55,6 +56,10 @@ fn explicit_settings(service: &Service) -> ExplicitSettings {
     ExplicitSettings {
         order: update.is_some_and(|config| config.order.is_some()),
         failure_action: update.is_some_and(|config| config.failure_action.is_some()),
+        pace: update
+            .into_iter()
+            .chain(rollback)
+            .any(|config| config.parallelism.is_some() || config.delay.nanos > 0),
         rollback_order: rollback.is_some_and(|config| config.order.is_some()),
     }
 }

@@ -1,6 +1,6 @@
 //! The last lines of a deployment: the URL of each route, and whether its application responds.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::{StreamExt, stream};
@@ -14,7 +14,7 @@ use crate::output::is_for_people;
 use crate::table::printable;
 
 /// How long a newly deployed application is retried, as it may listen before it can respond.
-const WARM_UP: Duration = Duration::from_secs(15);
+const WARM_UP: Duration = Duration::from_secs(10);
 /// The longer retry period for an application that may still be starting, and whose failure would fail the deployment.
 const SLOW_START: Duration = Duration::from_secs(90);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -30,38 +30,61 @@ pub(crate) struct Routes {
     results: Vec<Option<CheckResult>>,
 }
 
-/// Returns the names of these services' routes that are currently healthy.
-pub(crate) async fn responding(
-    client: &Client,
-    specs: impl Iterator<Item = &ServiceSpec>,
-) -> BTreeSet<String> {
-    let routes = Routes::check(client, specs, false, &BTreeSet::new()).await;
-    routes
-        .checked()
-        .filter(|(_, result)| result.is_some_and(|result| failure(result).is_none()))
-        .map(|(route, _)| route.name())
-        .collect()
+/// What a deployment requires of routes.
+#[derive(Debug, Default)]
+pub(crate) struct Baseline {
+    /// The status of each route that has worked before, and so has to work afterwards.
+    statuses: BTreeMap<String, Option<u16>>,
+    /// The services whose routes have to work in any case.
+    pub(crate) required: BTreeSet<String>,
+}
+
+impl Baseline {
+    /// Checks the routes of these services before they change.
+    pub(crate) async fn take(client: &Client, specs: impl Iterator<Item = &ServiceSpec>) -> Self {
+        let mut baseline = Self::default();
+        for (route, result) in Routes::check(client, specs, false, &Self::default())
+            .await
+            .checked()
+        {
+            if let Some(result) = result.filter(|result| failure(result).is_none()) {
+                baseline.statuses.insert(route.name(), result.status);
+            }
+        }
+        baseline
+    }
+
+    /// Allows a route to lose a page, as it may in a rollback.
+    pub(crate) fn forget_statuses(&mut self) {
+        for status in self.statuses.values_mut() {
+            *status = None;
+        }
+    }
+
+    fn requires(&self, route: &RouteStatus) -> bool {
+        self.statuses.contains_key(&route.name()) || self.required.contains(&route.service)
+    }
 }
 
 impl Routes {
-    /// Requests the root of each route. After a change, an application gets time to warm up, and more if its route was
-    /// among the `responding` ones.
+    /// Requests the check path of each route. After a change, an application gets time to warm up, and more if the
+    /// `baseline` requires its route.
     pub(crate) async fn check(
         client: &Client,
         specs: impl Iterator<Item = &ServiceSpec>,
         has_changed: bool,
-        responding: &BTreeSet<String>,
+        baseline: &Baseline,
     ) -> Self {
         let all = ls::of_services(client, specs).await;
         let started = Instant::now();
 
         let results = stream::iter(all.iter().take(SUMMARY_MAX))
             .map(async |route| {
-                let mut result = request(client, route).await?;
-                let has_responded = responding.contains(&route.name());
-                while has_changed && started.elapsed() < retry_period(&result, has_responded) {
+                let mut result = request(client, route, baseline).await?;
+                let is_required = baseline.requires(route);
+                while has_changed && started.elapsed() < retry_period(&result, is_required) {
                     sleep(RETRY_DELAY).await;
-                    result = request(client, route).await?;
+                    result = request(client, route, baseline).await?;
                 }
                 Some(result)
             })
@@ -75,10 +98,16 @@ impl Routes {
         self.all.iter().zip(self.results.iter().map(Option::as_ref))
     }
 
-    /// Returns true if one of the routes that were `responding` fails.
-    pub(crate) fn has_regressed(&self, responding: &BTreeSet<String>) -> bool {
-        self.checked().any(|(route, result)| {
-            result.and_then(failure).is_some() && responding.contains(&route.name())
+    /// Returns why the routes fail a deployment, if they do.
+    pub(crate) fn rejection(&self, baseline: &Baseline) -> Option<&'static str> {
+        let mut failing = self
+            .checked()
+            .filter(|(_, result)| result.and_then(failure).is_some());
+        let (route, _) = failing.find(|(route, _)| baseline.requires(route))?;
+        Some(if baseline.statuses.contains_key(&route.name()) {
+            "the site responded before this deployment, and fails now"
+        } else {
+            "the site failed before this deployment too, so nothing shows that the new version works"
         })
     }
 
@@ -99,7 +128,7 @@ impl Routes {
     }
 }
 
-async fn request(client: &Client, route: &RouteStatus) -> Option<CheckResult> {
+async fn request(client: &Client, route: &RouteStatus, baseline: &Baseline) -> Option<CheckResult> {
     if route.backends == 0 {
         return None;
     }
@@ -107,23 +136,23 @@ async fn request(client: &Client, route: &RouteStatus) -> Option<CheckResult> {
     let request = CheckRequest {
         host: route.host.clone(),
         path: route.path.clone(),
-        earlier: None,
+        earlier: baseline.statuses.get(&route.name()).copied().flatten(),
     };
     client.post("/shoal/routes/check", &request).await.ok()
 }
 
 /// Returns how long a route with this result is retried.
-fn retry_period(result: &CheckResult, has_responded: bool) -> Duration {
+fn retry_period(result: &CheckResult, is_required: bool) -> Duration {
     match result.status {
-        Some(..500) => Duration::ZERO,
-        Some(502..=504) | None if has_responded => SLOW_START,
+        Some(..500) if !result.is_rejected => Duration::ZERO,
+        Some(502..=504) | None if is_required => SLOW_START,
         Some(_) | None => WARM_UP,
     }
 }
 
 fn failure(result: &CheckResult) -> Option<String> {
     match result.status {
-        Some(..500) => None,
+        Some(..500) if !result.is_rejected => None,
         Some(status) => Some(format!("it responds with status {status}")),
         None => Some(result.error.clone()),
     }
@@ -159,7 +188,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_route_is_ready_only_if_it_has_responded() {
+    fn a_route_is_ready_only_if_it_is_required() {
         let route = RouteStatus {
             host: "a.test".into(),
             service: "web".into(),

@@ -45,6 +45,8 @@ pub(super) struct Cluster {
     pub(super) unchanged_files: BTreeSet<String>,
     /// The names of the services whose tag now resolves to another image.
     pub(super) new_images: BTreeSet<String>,
+    /// The names of the services whose stored login works, while that of the client does not.
+    pub(super) kept_logins: BTreeSet<String>,
 }
 
 impl Cluster {

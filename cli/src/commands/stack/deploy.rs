@@ -1,6 +1,7 @@
 //! The command `shoal stack deploy`: reads the Compose files and the cluster, makes a plan, and executes it.
 
 use shoal_compose::Stack;
+use shoal_protocol::Level;
 use shoal_protocol::docker_api::Service;
 
 use super::apply::{ApplyArgs, Executor};
@@ -14,11 +15,12 @@ use super::plan::{Plan, review, volumes};
 use super::selection::{self, Selection};
 use super::{
     anonymous_volumes, binds, build, discovery, git, migrate_data, migrations, of_stack, renames,
-    stack_name,
+    rollback, stack_name,
 };
 use crate::client::Client;
 use crate::error::CliError;
 use crate::filter::query;
+use crate::output::warn;
 use crate::registry::{RegistryArgs, Resolver};
 
 /// Flags of `stack deploy`.
@@ -60,9 +62,14 @@ pub(crate) async fn run(client: &Client, args: DeployArgs) -> Result<(), CliErro
         refuse_copy(client, &args, &stack).await?;
     }
 
+    let mut selected = Vec::new();
+    for service in &args.service {
+        selected.extend([service.clone(), format!("{name}_{service}")]);
+    }
+
     // The lock covers the build too. Otherwise a slow build would be deployed over a later, faster one.
     args.apply
-        .locked(client, &name, Purpose::Deploy, async |lock| {
+        .locked(client, &name, Purpose::Deploy(&selected), async |lock| {
             deploy(client, &args, stack, lock).await
         })
         .await
@@ -112,7 +119,8 @@ async fn deploy(
     let mut cluster = Cluster::read(client, &stack.name).await?;
     let active = migrations::before_deployment(&stack, &cluster);
     if !active.is_empty() && !args.apply.dry_run {
-        migrations::wait(client, &active, &cluster, args.apply.wait_limit()).await?;
+        let wait = migrations::wait(client, &active, &cluster, args.apply.wait_limit());
+        lock.while_waiting(&[], wait).await??;
         cluster = Cluster::read(client, &stack.name).await?;
     }
 
@@ -125,6 +133,7 @@ async fn deploy(
         prunes: args.prune,
         migrates: args.migrate_data == Some(true),
         runs_old_migrations: args.run_old_migrations,
+        skips_checks: args.apply.skip_checks,
         selection,
     };
     let mut plan = make_plan(client, stack.clone(), &options, &mut cluster).await?;
@@ -167,7 +176,7 @@ async fn pin_images(
         }
 
         let running = cluster.services.get(&spec.name);
-        let has_new_image = images::pin(
+        let pinned = images::pin(
             client,
             &mut resolver,
             spec,
@@ -176,7 +185,28 @@ async fn pin_images(
             args.apply.with_registry_auth,
         )
         .await?;
-        if has_new_image {
+
+        match pinned.denial {
+            // Only newer daemons can try a stored login, which may well work.
+            Some(denial)
+                if running.is_some()
+                    && !cluster.has_level(Level::RELEASES)
+                    && !args.apply.with_registry_auth =>
+            {
+                warn(&[denial])
+            }
+            Some(denial) => {
+                if !args.apply.dry_run {
+                    rollback::set_refused(client, cluster, &stack.name, true).await?;
+                }
+                return Err(CliError::Failed(denial));
+            }
+            None => {}
+        }
+        if pinned.keeps_login {
+            cluster.kept_logins.insert(spec.name.clone());
+        }
+        if pinned.has_new_image {
             cluster.new_images.insert(spec.name.clone());
         }
     }

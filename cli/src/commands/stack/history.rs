@@ -63,10 +63,17 @@ pub(super) async fn run(client: &Client, args: HistoryArgs) -> Result<(), CliErr
     print(&LISTING.render(&entries, format)?)
 }
 
-/// Adds an entry for a plan, unless the plan changes no service.
+/// Adds an entry for a plan, unless the plan changes no service. Such a plan continues an unfinished entry.
 pub(super) async fn begin(client: &Client, plan: &Plan, cluster: &Cluster) -> Option<OpenEntry> {
     if history_record::describe(plan, cluster).is_empty() {
-        return None;
+        let last = history_record::read(cluster, &plan.stack).pop()?;
+        let config_id = history_record::stored(cluster, &plan.stack)
+            .pop()?
+            .id
+            .clone();
+        return last
+            .is_continued_by(plan)
+            .then_some(OpenEntry { config_id });
     }
 
     // Replacing the history removes the result of its last entry, so the revision is saved first.

@@ -40,6 +40,26 @@ pub(super) struct Entry {
     /// The changes that the command intended. Only the last entry has them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     expected: Vec<Expected>,
+    /// True if the cluster has all those changes.
+    #[serde(skip)]
+    is_written: bool,
+}
+
+impl Entry {
+    /// Returns true if a plan without changes repeats the command of this entry, which did not see its end.
+    pub(super) fn is_continued_by(&self, plan: &Plan) -> bool {
+        // An older file has no changes either if that command wrote nothing.
+        self.result == Outcome::Unfinished.name()
+            && self.command == command(plan)
+            && self.is_written
+    }
+}
+
+fn command(plan: &Plan) -> &'static str {
+    match plan.record {
+        RecordChange::Consume => "rollback",
+        RecordChange::Keep | RecordChange::Replace(_) => "deploy",
+    }
 }
 
 /// Returns the history of a stack, oldest entry first.
@@ -56,15 +76,21 @@ pub(super) fn last_succeeded(cluster: &Cluster, stack: &str) -> Option<u64> {
     (last.result == Outcome::Succeeded.name()).then_some(last.revision)
 }
 
+/// Returns true if a stack has services, and has not failed ever since it was created.
+pub(super) fn has_good_state(cluster: &Cluster, stack: &str) -> bool {
+    let entries = read(cluster, stack);
+    let has_only_failed = entries.first().is_some_and(|first| first.revision == 1)
+        && entries
+            .iter()
+            .all(|entry| entry.result == Outcome::Failed.name());
+    cluster.services_of(stack).next().is_some() && !has_only_failed
+}
+
 /// Returns the config with the history so far, and a new entry for a plan.
 pub(super) fn next(plan: &Plan, cluster: &Cluster) -> FileBody {
-    let command = match plan.record {
-        RecordChange::Consume => "rollback",
-        RecordChange::Keep | RecordChange::Replace(_) => "deploy",
-    };
     let entry = Entry {
         author: author(),
-        command: command.to_owned(),
+        command: command(plan).to_owned(),
         changes: describe(plan, cluster),
         commit: plan.commit.clone(),
         expected: outcome::expected(plan, cluster),
@@ -130,6 +156,10 @@ fn entries(config: &File, cluster: &Cluster) -> Vec<Entry> {
 
         let reported = config.spec.labels.get(RESULT_LABEL);
         let reported = Outcome::from_name(reported.map_or("", String::as_str));
+        last.is_written = last
+            .expected
+            .iter()
+            .all(|change| change.written(cluster).is_some());
         // Taking `expected` keeps it out of the next history, in which this entry's result is final.
         let outcome = outcome::settle(reported, &std::mem::take(&mut last.expected), cluster);
         outcome.name().clone_into(&mut last.result);

@@ -19,8 +19,18 @@ pub(super) enum ResolveImage {
     Never,
 }
 
-/// Pins the image of a spec, or keeps the old digest if the file names the same image as before. Returns true if the
-/// reference stays the same, but the nodes have a new image under it.
+/// The result of pinning the image of a service.
+#[derive(Debug, Default)]
+pub(super) struct Pinned {
+    /// True if the reference stays the same, but the nodes have a new image under it.
+    pub(super) has_new_image: bool,
+    /// True if only the service's stored login works, so that it must not be replaced.
+    pub(super) keeps_login: bool,
+    /// Why the deployment has to fail.
+    pub(super) denial: Option<String>,
+}
+
+/// Pins the image of a spec, or keeps the old digest if the file names the same image as before.
 pub(super) async fn pin(
     client: &Client,
     resolver: &mut Resolver,
@@ -28,11 +38,12 @@ pub(super) async fn pin(
     running: Option<&Service>,
     when: ResolveImage,
     with_registry_auth: bool,
-) -> Result<bool, CliError> {
+) -> Result<Pinned, CliError> {
+    let mut result = Pinned::default();
     let named = spec.task_template.container_spec.image.clone();
     // The tag of a built image already contains its ID, and no registry has it.
     if is_built(&named) {
-        return Ok(false);
+        return Ok(result);
     }
 
     let flags = RegistryArgs {
@@ -48,19 +59,34 @@ pub(super) async fn pin(
         .filter(|old| !is_built(&old.container_spec.image));
 
     if kept.is_none() || when == ResolveImage::Always {
-        let unpinned = resolver
+        let mut unpinned = resolver
             .pin(client, &mut spec.task_template, flags, auth.as_deref())
             .await?;
-        let is_denied = unpinned.as_ref().is_some_and(|unpinned| unpinned.is_denied);
-        if is_denied && !with_registry_auth && registry::has_login(&named).await {
-            ask_for_login(client, spec, running).await?;
+        if unpinned.as_ref().is_some_and(|unpinned| unpinned.is_denied)
+            && let Some(running) = running
+            && Resolver::pin_as_service(client, &mut spec.task_template, &running.id).await
+        {
+            result.keeps_login = true;
+            unpinned = None;
         }
 
         // An unreachable registry is no reason to replace tasks.
         let pinned = format!("{}@", spec.task_template.container_spec.image);
         kept =
             kept.filter(|old| unpinned.is_some() && old.container_spec.image.starts_with(&pinned));
+        if let Some(denied) = unpinned
+            .as_ref()
+            .filter(|unpinned| unpinned.is_denied && !unpinned.may_be_loaded)
+        {
+            // An image that was loaded on the nodes has no digest from a registry, and needs none.
+            if kept.is_some() || !is_on_a_node(client, &named).await? {
+                result.denial =
+                    Some(describe_denial(spec, &denied.cause, with_registry_auth).await);
+            }
+        }
+
         let warning = match unpinned {
+            _ if result.denial.is_some() => None,
             Some(unpinned) if kept.is_some() => Some(format!(
                 "{} keeps its digest, as image {named} could not be accessed: {}",
                 spec.name, unpinned.cause
@@ -84,17 +110,18 @@ pub(super) async fn pin(
     }
 
     let Some(running) = running else {
-        return Ok(false);
+        return Ok(result);
     };
     if running.spec.task_template.container_spec.image != template.container_spec.image {
-        return Ok(false);
+        return Ok(result);
     }
     keep_platforms(template, &running.spec.task_template);
 
     if when != ResolveImage::Always {
-        return Ok(false);
+        return Ok(result);
     }
-    registry::has_new_image(client, &running.id).await
+    result.has_new_image = registry::has_new_image(client, &running.id).await?;
+    Ok(result)
 }
 
 /// Keeps the platforms that a service has for the same image. Docker Engine lists attestations as a platform and the
@@ -106,26 +133,20 @@ fn keep_platforms(new: &mut TaskTemplate, running: &TaskTemplate) {
     }
 }
 
-/// Suggests `--with-registry-auth`. The user's credentials stay on the client by default, since the cluster would store
-/// them. Fails if a new service could not start without them. A deployed service may already have credentials.
-async fn ask_for_login(
-    client: &Client,
-    spec: &ServiceSpec,
-    running: Option<&Service>,
-) -> Result<(), CliError> {
-    let image = &spec.task_template.container_spec.image;
-    let message = format!(
-        "service {}: the registry refuses {image} without a login; to give the nodes yours, deploy with \
-         --with-registry-auth",
-        spec.name
-    );
-
-    let starts_tasks = running.is_none() && spec.tasks_at_once() != Some(0);
-    if starts_tasks && !is_on_a_node(client, image).await? {
-        return Err(CliError::Failed(message));
+/// Explains that a registry denies an image. The user's login stays on the client by default, since the cluster would
+/// store it.
+async fn describe_denial(spec: &ServiceSpec, cause: &str, with_registry_auth: bool) -> String {
+    let (name, image) = (&spec.name, &spec.task_template.container_spec.image);
+    if !with_registry_auth && registry::has_login(image).await {
+        return format!(
+            "service {name}: the registry refuses {image} without a login; to give the nodes yours, deploy with \
+             --with-registry-auth"
+        );
     }
-    warn(&[message]);
-    Ok(())
+    format!(
+        "service {name}: the registry refuses {image}: {cause}; check the name, or run 'shoal login' and deploy with \
+         --with-registry-auth; '--resolve-image changed' keeps the image that a service has"
+    )
 }
 
 #[cfg(test)]

@@ -4,6 +4,9 @@
 //! listing of the stack shows it. Its holder rewrites it every few seconds, and a waiting client removes a lock whose
 //! version has stopped changing, as measured by that client's own clock. Each lock has a unique ID, so a former holder
 //! can neither renew nor remove the lock of its successor.
+//!
+//! A holder that only waits says so in a label, and a newer command may then take the lock at once. Both that and the
+//! end of the wait are updates of one version of the config, so only one of them succeeds.
 
 use std::cell::{Cell, RefCell};
 use std::pin::pin;
@@ -12,9 +15,10 @@ use std::time::{Duration, Instant};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
-use shoal_protocol::docker_api::{Created, File, FileBody};
+use shoal_protocol::docker_api::{Created, File, FileBody, KnownError};
 use shoal_protocol::labels::table;
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 
 use crate::client::{Client, escape};
@@ -25,6 +29,10 @@ use crate::progress::POLL_INTERVAL;
 
 /// The label of a lock. Its value describes the holder.
 const HOLDER_LABEL: &str = table::LOCKED_BY.name;
+/// The label of a lock whose holder only waits. Its value names the services that it deploys.
+const WAITING_LABEL: &str = table::LOCK_WAITS_FOR.name;
+/// The label of a lock that a newer command is about to remove.
+const SUPERSEDED_LABEL: &str = table::LOCK_SUPERSEDED.name;
 /// Time between two renewals.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
 /// Time without a renewal after which the holder counts as dead.
@@ -38,12 +46,28 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What a command does to a stack.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Purpose {
-    Deploy,
+pub(super) enum Purpose<'a> {
+    /// A deployment of these services; of all if there are none.
+    Deploy(&'a [String]),
     Rollback,
     Remove,
     /// A dry run, which takes no lock.
     Look,
+}
+
+impl Purpose<'_> {
+    /// Returns true if the holder of a lock only waits, and this command is not limited to other services.
+    fn supersedes(self, lock: &File) -> bool {
+        let Some(waits_for) = lock.spec.labels.get(WAITING_LABEL) else {
+            return false;
+        };
+        match self {
+            Self::Deploy(selected) if !selected.is_empty() => waits_for
+                .split(',')
+                .any(|name| selected.iter().any(|own| own == name)),
+            _ => true,
+        }
+    }
 }
 
 /// A command's claim to a stack.
@@ -52,6 +76,8 @@ pub(super) struct Lock<'a> {
     stack: &'a str,
     /// The ID of the config that this command has created.
     id: RefCell<Option<String>>,
+    /// The value for [`WAITING_LABEL`]. It is locked during a renewal, as two at once would conflict.
+    waits_for: Mutex<Option<String>>,
     /// True while [`Self::until_interrupted`] or [`Self::defer_interrupt`] handles the first signal.
     is_signal_handled: Cell<bool>,
     /// The lines to print if a signal cancels the work now.
@@ -62,7 +88,7 @@ pub(super) struct Lock<'a> {
 pub(super) async fn hold<T>(
     client: &Client,
     stack: &str,
-    purpose: Purpose,
+    purpose: Purpose<'_>,
     limit: Duration,
     work: impl AsyncFnOnce(&Lock<'_>) -> Result<T, CliError>,
 ) -> Result<T, CliError> {
@@ -70,10 +96,11 @@ pub(super) async fn hold<T>(
         client,
         stack,
         id: RefCell::new(None),
+        waits_for: Mutex::default(),
         is_signal_handled: Cell::new(false),
         interrupt_message: RefCell::default(),
     };
-    if matches!(purpose, Purpose::Deploy | Purpose::Rollback) {
+    if matches!(purpose, Purpose::Deploy(_) | Purpose::Rollback) {
         lock.set_interrupt_message(vec!["Interrupted. No service was changed.".to_owned()]);
     }
 
@@ -165,6 +192,36 @@ impl Lock<'_> {
         }
     }
 
+    /// Runs a wait for these services, during which a newer command may take over the stack. Fails if one has.
+    pub(super) async fn while_waiting<T>(
+        &self,
+        services: &[&str],
+        wait: impl Future<Output = T>,
+    ) -> Result<T, CliError> {
+        self.announce(Some(services.join(","))).await?;
+        let result = wait.await;
+        self.announce(None).await?;
+        Ok(result)
+    }
+
+    async fn announce(&self, waits_for: Option<String>) -> Result<(), CliError> {
+        let Some(path) = self.path() else {
+            return Ok(());
+        };
+        *self.waits_for.lock().await = waits_for;
+
+        // The update may conflict with that of a newer command, or meet a change of the lease holder.
+        let began = Instant::now();
+        loop {
+            match self.renew(&path).await {
+                Ok(true) => return Ok(()),
+                Ok(false) => return Err(self.lost()),
+                Err(error) if began.elapsed() >= RELEASE_TIMEOUT => return Err(error),
+                Err(_) => sleep(POLL_INTERVAL).await,
+            }
+        }
+    }
+
     /// Fails if another command has taken over the stack.
     pub(super) async fn confirm(&self) -> Result<(), CliError> {
         let Some(path) = self.path() else {
@@ -172,13 +229,14 @@ impl Lock<'_> {
         };
         match self.client.get::<File>(&path).await {
             Err(error) if error.is_not_found() => Err(self.lost()),
+            Ok(lock) if lock.spec.labels.contains_key(SUPERSEDED_LABEL) => Err(self.lost()),
             response => response.map(drop),
         }
     }
 
-    async fn acquire(&self, purpose: Purpose, limit: Duration) -> Result<(), CliError> {
+    async fn acquire(&self, purpose: Purpose<'_>, limit: Duration) -> Result<(), CliError> {
         let command = match purpose {
-            Purpose::Deploy => "deploy",
+            Purpose::Deploy(_) => "deploy",
             Purpose::Rollback => "rollback",
             Purpose::Remove => "rm",
             Purpose::Look => return Ok(()),
@@ -195,7 +253,10 @@ impl Lock<'_> {
                 Step::Proceed => return Ok(()),
                 Step::Create => self.create(command).await,
                 Step::Remove(dead) => self.remove_expired(dead).await,
-                Step::Wait => Ok(false),
+                Step::Wait => match &stored {
+                    Some(lock) if purpose.supersedes(lock) => self.supersede(lock).await,
+                    Some(_) | None => Ok(false),
+                },
             };
 
             match written {
@@ -273,6 +334,32 @@ impl Lock<'_> {
         }
     }
 
+    /// Removes the lock of a client that only waits. Returns false if that has changed meanwhile.
+    async fn supersede(&self, lock: &File) -> Result<bool, CliError> {
+        let mut marked = lock.clone();
+        marked
+            .spec
+            .labels
+            .insert(SUPERSEDED_LABEL.to_owned(), "true".to_owned());
+        match self.update(&marked).await {
+            Err(error)
+                if error.is_not_found() || error.known() == Some(KnownError::OutOfSequence) =>
+            {
+                return Ok(false);
+            }
+            updated => updated?,
+        }
+
+        warn(&[format!(
+            "Superseding {}, which is only waiting",
+            holder(lock)
+        )]);
+        match self.client.delete(&config_path(&lock.id)).await {
+            Err(error) if !error.is_not_found() => Err(error),
+            Ok(()) | Err(_) => Ok(true),
+        }
+    }
+
     /// Removes the lock of a dead client. Always returns false, so that the caller waits before it reads again.
     async fn remove_expired(&self, lock: &File) -> Result<bool, CliError> {
         match self.client.delete(&config_path(&lock.id)).await {
@@ -298,18 +385,37 @@ impl Lock<'_> {
         };
         loop {
             sleep(RENEWAL_INTERVAL).await;
-            if let Err(error) = self.renew(&path).await
-                && error.is_not_found()
-            {
+            if let Ok(false) = self.renew(&path).await {
                 return self.lost();
             }
         }
     }
 
-    /// Rewrites the lock unchanged. That increases its version, which is what waiting clients watch.
-    async fn renew(&self, path: &str) -> Result<(), CliError> {
-        let lock: File = self.client.get(path).await?;
-        let path = format!("{path}/update?version={}", lock.version.index);
+    /// Rewrites the lock. That increases its version, which is what waiting clients watch. Returns false if it is lost.
+    async fn renew(&self, path: &str) -> Result<bool, CliError> {
+        let waits_for = self.waits_for.lock().await;
+        let mut lock: File = match self.client.get(path).await {
+            Err(error) if error.is_not_found() => return Ok(false),
+            response => response?,
+        };
+
+        let labels = &mut lock.spec.labels;
+        if labels.contains_key(SUPERSEDED_LABEL) {
+            return Ok(false);
+        }
+        match &*waits_for {
+            Some(services) => labels.insert(WAITING_LABEL.to_owned(), services.clone()),
+            None => labels.remove(WAITING_LABEL),
+        };
+        self.update(&lock).await.map(|()| true)
+    }
+
+    async fn update(&self, lock: &File) -> Result<(), CliError> {
+        let path = format!(
+            "{}/update?version={}",
+            config_path(&lock.id),
+            lock.version.index
+        );
         self.client
             .post::<_, Value>(&path, &lock.spec)
             .await
@@ -426,6 +532,20 @@ mod tests {
         };
         lock.version.index = version;
         lock
+    }
+
+    #[test]
+    fn only_a_waiting_holder_is_superseded_and_not_for_other_services() {
+        let mut lock = lock("a", 1);
+        assert!(!Purpose::Rollback.supersedes(&lock));
+
+        lock.spec
+            .labels
+            .insert(WAITING_LABEL.into(), "s_web,s_worker".into());
+        assert!(Purpose::Rollback.supersedes(&lock));
+        assert!(Purpose::Deploy(&[]).supersedes(&lock));
+        assert!(Purpose::Deploy(&["s_web".into()]).supersedes(&lock));
+        assert!(!Purpose::Deploy(&["s_blog".into()]).supersedes(&lock));
     }
 
     #[test]

@@ -16,6 +16,8 @@ pub(super) enum Outcome {
     /// Its client made all changes without waiting, and the cluster has not finished yet.
     Detached,
     Failed,
+    /// It has failed, whatever its services do now. The history shows this as [`Self::Failed`].
+    Rejected,
     /// Its services run, but a route that responded before the deployment no longer does.
     Unhealthy,
     /// It is still running, or its client exited before it had made all changes.
@@ -28,6 +30,7 @@ impl Outcome {
             Self::Succeeded => "succeeded",
             Self::Detached => "detached",
             Self::Failed => "failed",
+            Self::Rejected => "rejected",
             Self::Unhealthy => "unhealthy",
             Self::Unfinished => "unfinished",
         }
@@ -38,6 +41,7 @@ impl Outcome {
             Self::Succeeded,
             Self::Detached,
             Self::Failed,
+            Self::Rejected,
             Self::Unhealthy,
         ];
         known
@@ -58,6 +62,18 @@ pub(super) struct Expected {
     version: String,
     is_rollback: bool,
     runs_once: bool,
+    /// True if the cluster cannot finish the deployment alone: the client checks routes, or prunes.
+    needs_client: bool,
+}
+
+impl Expected {
+    /// Returns the service once the change has been written, which increases its index.
+    pub(super) fn written<'a>(&self, cluster: &'a Cluster) -> Option<&'a Service> {
+        cluster
+            .services
+            .get(&self.name)
+            .filter(|service| service.version.index > self.index)
+    }
 }
 
 /// The cluster's progress with such a change.
@@ -86,6 +102,7 @@ pub(super) fn expected(plan: &Plan, cluster: &Cluster) -> Vec<Expected> {
             version: diff::version_of(&step.spec.task_template.container_spec),
             is_rollback: step.action == Action::Rollback,
             runs_once: step.is_one_shot || step.spec.mode.is_job(),
+            needs_client: !plan.release.fronts.is_empty() || !plan.pruned.is_empty(),
         });
     }
     expected
@@ -93,6 +110,9 @@ pub(super) fn expected(plan: &Plan, cluster: &Cluster) -> Vec<Expected> {
 
 /// Returns the actual outcome of a deployment, given the one that its client has `reported`.
 pub(super) fn settle(reported: Outcome, expected: &[Expected], cluster: &Cluster) -> Outcome {
+    if reported == Outcome::Rejected {
+        return Outcome::Failed;
+    }
     // The client saw the services converge, so their later state says nothing about this deployment.
     if matches!(reported, Outcome::Succeeded | Outcome::Unhealthy) || expected.is_empty() {
         return reported;
@@ -104,9 +124,11 @@ pub(super) fn settle(reported: Outcome, expected: &[Expected], cluster: &Cluster
         .collect();
     // A task in a crash loop also runs at times, so running tasks do not overrule a failure that the client reported.
     let is_in_doubt = reported == Outcome::Failed && states.contains(&State::Running);
+    let lacks_client =
+        reported == Outcome::Unfinished && expected.iter().any(|change| change.needs_client);
     if states.contains(&State::Failed) {
         Outcome::Failed
-    } else if states.contains(&State::Pending) || is_in_doubt {
+    } else if states.contains(&State::Pending) || is_in_doubt || lacks_client {
         reported
     } else {
         Outcome::Succeeded
@@ -114,9 +136,7 @@ pub(super) fn settle(reported: Outcome, expected: &[Expected], cluster: &Cluster
 }
 
 fn state(expected: &Expected, cluster: &Cluster) -> State {
-    let service = cluster.services.get(&expected.name);
-    // Until the index has increased, the change has not been written.
-    let Some(service) = service.filter(|service| service.version.index > expected.index) else {
+    let Some(service) = expected.written(cluster) else {
         return State::Pending;
     };
     // The service was written, but has another version: the update was rolled back or overwritten.

@@ -2,6 +2,8 @@
 //!
 //! `--dry-run` prints the plan, and `apply` executes the same one.
 
+use std::collections::BTreeSet;
+
 use shoal_compose::Dependency;
 use shoal_protocol::Kind;
 use shoal_protocol::docker_api::{CopySource, DataCopy, File, FileBody};
@@ -10,6 +12,7 @@ use shoal_protocol::spec::{ServiceSpec, sent_files};
 
 use super::binds::local::EntryKind;
 use super::binds::{NewStorage, SOURCE_LABEL};
+use super::release::{OnFailure, Release};
 
 mod checks;
 pub(super) mod deployment;
@@ -20,6 +23,7 @@ pub(super) mod handover;
 #[cfg(test)]
 mod handover_tests;
 mod old_migrations;
+mod release;
 pub(super) mod review;
 pub(super) mod rollback;
 mod routes;
@@ -45,6 +49,7 @@ pub(super) struct Plan {
     /// The commit of the project's files; empty if there is none.
     pub(super) commit: String,
     pub(super) record: RecordChange,
+    pub(super) release: Release,
     pub(super) networks: Vec<NetworkRequest>,
     pub(super) new_files: Vec<(Kind, FileBody)>,
     /// Existing secrets and configs with their new labels.
@@ -77,6 +82,9 @@ pub(super) struct ServiceStep {
     /// The reasons for an update, for the user.
     pub(super) changes: Vec<diff::Change>,
     pub(super) after: Vec<Dependency>,
+    /// The services that have to serve their new version before this one is updated.
+    pub(super) needs: Vec<String>,
+    pub(super) on_failure: OnFailure,
     /// True if another service waits for this one to complete.
     pub(super) is_one_shot: bool,
     /// The deployed service of which this is the new name; empty if there is none.
@@ -96,7 +104,19 @@ pub(super) struct ServiceStep {
 impl ServiceStep {
     /// Returns true if a running service gives up its data, a port or a route before this one is written.
     pub(super) fn takes_over(&self) -> bool {
-        !self.stops.is_empty() || !self.replaces.is_empty() || !self.takes_routes_of.is_empty()
+        !self.partners().is_empty()
+    }
+
+    /// Returns the names of those services. A service whose data is migrated is its own partner.
+    pub(super) fn partners(&self) -> BTreeSet<&str> {
+        let with_routes = self.takes_routes_of.iter().map(|spec| spec.name.as_str());
+        self.stopped().chain(with_routes).collect()
+    }
+
+    /// Returns the names of the partners that have to stop first.
+    pub(super) fn stopped(&self) -> impl Iterator<Item = &str> {
+        let replaced = self.replaces.iter().map(|removal| &removal.name);
+        self.stops.iter().chain(replaced).map(String::as_str)
     }
 
     /// Turns a rollback into an update, as the daemon's previous spec is not the one to write, or is replaced earlier.
@@ -127,6 +147,10 @@ pub(super) struct Removal {
 }
 
 impl Plan {
+    pub(super) fn step(&self, name: &str) -> Option<&ServiceStep> {
+        self.services.iter().find(|step| step.spec.name == name)
+    }
+
     pub(super) fn describe_notes(&self) -> Vec<String> {
         self.notes
             .iter()

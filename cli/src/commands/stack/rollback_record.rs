@@ -24,6 +24,8 @@ use super::{belongs, history_record, renames};
 const RECORD_LABEL: &str = "shoal.stack.rollback";
 /// The label of a record whose deployment has not succeeded yet.
 pub(super) const UNFINISHED_LABEL: &str = "shoal.stack.unfinished";
+/// The label of a record after whose deployment a registry has denied another.
+pub(super) const REFUSED_LABEL: &str = shoal_protocol::labels::table::REFUSED.name;
 
 /// The services that a deployment changed, in the order of the changes.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]

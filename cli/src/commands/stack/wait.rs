@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use shoal_compose::Condition;
 use shoal_protocol::TaskState;
-use shoal_protocol::docker_api::{Service, Task};
+use shoal_protocol::docker_api::{Service, Task, UpdateMessage};
 use shoal_protocol::spec::{ModeKind, STOP_GRACE_NANOS_DEFAULT};
 use shoal_protocol::value::UpdateState;
 
@@ -20,21 +20,33 @@ const DEPENDENCY_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 /// Time that tasks get to stop beyond their grace period.
 const STOP_MARGIN: Duration = Duration::from_secs(30);
 
+/// What a service needs of a dependency.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Need {
+    /// A condition of `depends_on`.
+    Condition(Condition),
+    /// All its traffic goes to its new version, which may still be watched.
+    NewVersion,
+}
+
 /// Waits until `other` meets the condition on which the service `name` depends. Returns the reason if it does not.
 pub(super) async fn for_dependency(
     client: &Client,
     name: &str,
     other: &Changed,
-    condition: Condition,
+    need: Need,
     watchdog: &Watchdog,
 ) -> Result<Option<String>, CliError> {
     let since = Instant::now();
     let mut observations = Observations::default();
     let mut is_announced = false;
     loop {
-        let (service, tasks) = progress::read(client, other).await?;
-        let verdict =
-            failed_update(other, &service).unwrap_or_else(|| verdict(condition, &service, &tasks));
+        let (service, tasks) = progress::read_through_restart(client, other).await?;
+        observations.note_limit(&service);
+        let verdict = failed_update(other, &service).unwrap_or_else(|| match need {
+            Need::Condition(condition) => verdict(condition, &service, &tasks),
+            Need::NewVersion => serving_verdict(&service, &tasks),
+        });
         let failure = match verdict {
             Verdict::Done => return Ok(None),
             Verdict::Failed(reason) => Some(reason),
@@ -52,13 +64,13 @@ pub(super) async fn for_dependency(
             return Ok(Some(format!(
                 "{} did not {}: {reason}",
                 other.name,
-                verb(condition)
+                verb(need)
             )));
         }
 
         if !is_announced {
             is_announced = true;
-            eprintln!("{name} waits for {} to {}", other.name, verb(condition));
+            eprintln!("{name} waits for {} to {}", other.name, verb(need));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -98,8 +110,10 @@ pub(super) async fn until_stopped(
     Ok(())
 }
 
+/// Returns true if a task has a process, or may still get one.
 fn has_process(task: &Task) -> bool {
-    matches!(task.status.state, TaskState::Starting | TaskState::Running)
+    let has_started = matches!(task.status.state, TaskState::Starting | TaskState::Running);
+    has_started || (!is_retired(task) && task.status.state < TaskState::Starting)
 }
 
 /// Returns a failure if the update of a dependency was paused or rolled back, even though its old tasks may be healthy.
@@ -113,12 +127,28 @@ fn failed_update(changed: &Changed, service: &Service) -> Option<Verdict> {
     has_failed.then(|| Verdict::Failed(update.message.clone()))
 }
 
-fn verb(condition: Condition) -> &'static str {
-    match condition {
-        Condition::Started => "start",
-        Condition::Healthy => "become healthy",
-        Condition::Completed => "complete",
+fn verb(need: Need) -> &'static str {
+    match need {
+        Need::Condition(Condition::Started) => "start",
+        Need::Condition(Condition::Healthy) => "become healthy",
+        Need::Condition(Condition::Completed) => "complete",
+        Need::NewVersion => "serve its new version",
     }
+}
+
+/// Checks whether the `tasks` of a service's current version have all of its traffic.
+fn serving_verdict(service: &Service, tasks: &[Task]) -> Verdict {
+    if service.completed_replicas().is_some() {
+        return Verdict::Done;
+    }
+
+    // A task that runs may still be held back by its guard.
+    let is_checked =
+        service.spec.guard().is_some() && service.update_state() == Some(UpdateState::Updating);
+    if is_checked && !progress::wait_of(service).starts_with(UpdateMessage::WATCHING) {
+        return Verdict::InProgress;
+    }
+    verdict(Condition::Healthy, service, tasks)
 }
 
 /// Checks a condition against the tasks of a service's current version.

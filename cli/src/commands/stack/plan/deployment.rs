@@ -21,6 +21,7 @@ use crate::commands::service::split_volume_warnings;
 use crate::commands::stack::belongs;
 use crate::commands::stack::binds::Translation;
 use crate::commands::stack::cluster::Cluster;
+use crate::commands::stack::release::{OnFailure, Release};
 use crate::commands::stack::renames::{self, Renames};
 use crate::commands::stack::rollback_record::{Previous, Record, before_removal, last_good_spec};
 use crate::commands::stack::selection::Selection;
@@ -31,6 +32,7 @@ pub(crate) struct Options {
     pub(crate) prunes: bool,
     pub(crate) migrates: bool,
     pub(crate) runs_old_migrations: bool,
+    pub(crate) skips_checks: bool,
     pub(crate) selection: Selection,
 }
 
@@ -65,6 +67,8 @@ pub(crate) fn plan(
     plan_networks(&stack, cluster, &mut plan);
     let chosen = versions::choose(&stack, cluster, &mut plan);
 
+    let sites = guard::sites(&stack);
+    let mut inherited = Vec::new();
     let mut changed = Vec::new();
     for mut service in stack.services {
         if !options.selection.contains(&service.spec.name) {
@@ -75,8 +79,18 @@ pub(crate) fn plan(
         let replaced = handover::still_replaced(&service.spec, &listed, cluster);
         service.spec.set_replaced(replaced);
         check_spec(&service.spec, cluster, &mut plan)?;
-        changed.extend(plan_service(service, renames, options, cluster, &mut plan));
+
+        let has_opted_in = service.spec.is_guarded();
+        if guard::apply(&mut service, &sites, cluster, &mut plan) {
+            inherited.push(service.spec.name.clone());
+        }
+        let step = ServiceStep {
+            on_failure: OnFailure::of(&service, has_opted_in),
+            ..service_step(service, cluster)
+        };
+        changed.extend(plan_service(step, renames, options, cluster, &mut plan));
     }
+    guard::offer(&inherited, cluster, &mut plan);
     options.selection.drop_objects_of_others(&mut plan);
 
     changed.extend(plan_handovers(&departed, options, cluster, &mut plan)?);
@@ -85,6 +99,9 @@ pub(crate) fn plan(
     checks::check(&plan, cluster)?;
     volumes::check_external(&plan, cluster)?;
     volumes::warn(&mut plan, cluster);
+
+    let members = Record::next(cluster, &plan.stack, changed.clone());
+    plan.release = Release::new(&members, &sites, &plan, cluster);
 
     let record = plan_record(changed, cluster, &mut plan);
     let needed = needed_specs(&plan, cluster)
@@ -111,19 +128,14 @@ fn check_spec(spec: &ServiceSpec, cluster: &Cluster, plan: &mut Plan) -> Result<
 
 /// Adds the step for one service of the file. Returns its entry for the rollback record, if the file changes it.
 fn plan_service(
-    mut service: StackService,
+    mut step: ServiceStep,
     renames: &Renames,
     options: &Options,
     cluster: &Cluster,
     plan: &mut Plan,
 ) -> Option<Previous> {
-    let running = cluster.services.get(&service.spec.name);
-    let old = running.map(|running| &running.spec);
-    let inherits_swarm_updates = guard::apply(&mut service, old, cluster, plan);
-    let mut step = service_step(service, running, cluster);
-    if inherits_swarm_updates {
-        guard::offer(&mut step, plan);
-    }
+    let running = cluster.services.get(&step.spec.name);
+    guard::postpone_pace(&mut step);
 
     if let Some(running) = running
         && !options.runs_old_migrations
@@ -145,6 +157,15 @@ fn plan_service(
     if let Some(running) = running {
         plan_rerun(&mut step, running, cluster);
         guard::try_new_ports(&mut step, running, cluster);
+
+        if options.skips_checks
+            && step.action == Action::Keep
+            && running.update_state() == Some(UpdateState::Updating)
+        {
+            step.action = Action::Update;
+            step.changes
+                .push(Change::Other("its update is no longer checked".to_owned()));
+        }
     }
     plan.services.push(step);
     previous
@@ -272,18 +293,16 @@ fn has_settings(network: &Network, wanted: &NetworkRequest) -> bool {
     network.internal == wanted.internal && network.attachable == wanted.attachable && has_subnets
 }
 
-/// Returns the step that creates a service, updates it, or keeps it if it does not differ from the `running` one.
-fn service_step(
-    mut service: StackService,
-    running: Option<&Service>,
-    cluster: &Cluster,
-) -> ServiceStep {
+/// Returns the step that creates a service, updates it, or keeps it if it does not differ from the running one.
+fn service_step(mut service: StackService, cluster: &Cluster) -> ServiceStep {
+    let running = cluster.services.get(&service.spec.name);
     if let Some(running) = running {
         service.keep_defaults_of(&running.spec);
     }
     let StackService {
         mut spec,
         after,
+        needs,
         is_one_shot,
         ..
     } = service;
@@ -298,6 +317,7 @@ fn service_step(
     let mut step = ServiceStep {
         spec,
         after,
+        needs,
         is_one_shot,
         action: Action::Create,
         ..ServiceStep::default()

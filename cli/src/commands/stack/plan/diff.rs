@@ -30,7 +30,7 @@ impl fmt::Display for Change {
 }
 
 /// Returns each setting that differs. Variables come first, and without their values, since plans end up in CI logs.
-pub(super) fn changes(old: &ServiceSpec, new: &ServiceSpec) -> Vec<Change> {
+pub(crate) fn changes(old: &ServiceSpec, new: &ServiceSpec) -> Vec<Change> {
     let mut specs = [old.as_shown(), new.as_shown()];
     let [old, new] = specs
         .each_ref()

@@ -1,14 +1,16 @@
-//! Gives a routed, stateless service guarded updates, unless its file or its deployed spec says otherwise.
+//! Gives each service the default update settings of a stack, unless its file or its deployed spec says otherwise.
 //!
-//! A stateful service does not get them by default: its new version may be converting the data when it is stopped.
+//! A stateful service is not guarded by default: its new version may be converting the data when it is stopped.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use shoal_compose::StackService;
+use shoal_compose::{Stack, StackService};
 use shoal_protocol::Level;
 use shoal_protocol::docker_api::Service;
 use shoal_protocol::http::labels;
-use shoal_protocol::spec::guard::{GUARDED, IMPLIED_ORDER, ORDER_ONLY, SWARM, UPDATE};
+use shoal_protocol::spec::guard::{
+    AUTO, GUARDED, IMPLIED_ORDER, IMPLIED_PARALLELISM, ORDER_ONLY, SWARM, UPDATE,
+};
 use shoal_protocol::spec::{FailureAction, ServiceSpec, UpdateConfig, UpdateOrder};
 
 use super::diff::Change;
@@ -16,54 +18,111 @@ use super::{Action, Plan, ServiceStep};
 use crate::commands::stack::cluster::Cluster;
 use crate::commands::stack::outcome;
 
-/// Sets the label and the defaults of a service whose current spec is `running`. Returns true if it keeps Swarm's
-/// settings only because it was deployed with them, and the user has not been told yet.
+/// For each service with a route, the services that it depends on, directly or not.
+pub(super) type Sites = BTreeMap<String, BTreeSet<String>>;
+
+pub(super) fn sites(stack: &Stack) -> Sites {
+    let mut sites = Sites::new();
+    for site in stack
+        .services
+        .iter()
+        .filter(|service| has_routes(&service.spec))
+    {
+        let mut needed = BTreeSet::from_iter(site.needs.clone());
+        // Services are listed after their dependencies, so one reverse pass finds the transitive ones too.
+        for service in stack.services.iter().rev() {
+            if needed.contains(&service.spec.name) {
+                needed.extend(service.needs.clone());
+            }
+        }
+        sites.insert(site.spec.name.clone(), needed);
+    }
+    sites
+}
+
+pub(super) fn has_routes(spec: &ServiceSpec) -> bool {
+    labels::of_routes(&spec.labels).next().is_some()
+}
+
+/// Sets the label and the defaults of a service. Returns true if it keeps Swarm's settings only because it was deployed
+/// with them, and the user has not been told yet.
 pub(super) fn apply(
     service: &mut StackService,
-    running: Option<&ServiceSpec>,
+    sites: &Sites,
     cluster: &Cluster,
     plan: &mut Plan,
 ) -> bool {
     let spec = &service.spec;
-    let is_site = labels::of_routes(&spec.labels).next().is_some()
-        && !spec.mode.is_job()
-        && !service.is_one_shot;
-    let is_explicit = spec.labels.contains_key(UPDATE);
-    if is_site && !is_explicit && cluster.has_level(Level::GUARDED_UPDATES) {
-        if !spec.suits_default_guard() {
-            if running.is_none_or(ServiceSpec::is_guarded)
-                && let Some(mount) = spec.data_mounts().next()
-            {
-                plan.notes.push(format!(
-                    "{} writes to {}, so its updates are not guarded; mount that with ':ro', or {}",
-                    spec.name,
-                    mount.target,
-                    opt_in()
-                ));
-            }
-            return false;
-        }
+    let running = cluster.spec(&spec.name);
+    let chosen = spec.labels.get(UPDATE).cloned();
+    let is_explicit = chosen.as_ref().is_some_and(|value| value != AUTO);
 
-        // A deployed service keeps its label, or Swarm's settings if it has none. One that had data until now was
-        // unguarded for that reason, so it gets the default like a new one.
-        let inherited = match running {
-            Some(running) if running.labels.contains_key(UPDATE) => {
-                Some(running.labels[UPDATE].as_str())
+    if !is_explicit && !spec.mode.is_job() && !service.is_one_shot {
+        let default = default_label(service, sites, cluster);
+        let value = match running.map(|running| (running, running.labels.get(UPDATE))) {
+            _ if chosen.is_some() => default,
+            Some((_, Some(label))) if label == SWARM => Some(SWARM),
+            // A site that had data until now was unguarded for that reason, so it gets the default like a new one.
+            Some((running, None)) if running.suits_default_guard() || default != Some(GUARDED) => {
+                return default.is_some();
             }
-            Some(running) if running.suits_default_guard() => None,
-            Some(_) | None => Some(GUARDED),
+            Some(_) | None => default,
         };
-        let Some(value) = inherited else { return true };
-        service
-            .spec
-            .labels
-            .insert(UPDATE.to_owned(), value.to_owned());
+
+        if cluster.has_level(Level::GUARDED_UPDATES) && running.is_none_or(ServiceSpec::is_guarded)
+        {
+            plan.notes.extend(note_on_data(spec));
+        }
+        if let Some(value) = value {
+            service
+                .spec
+                .labels
+                .insert(UPDATE.to_owned(), value.to_owned());
+        }
     }
 
     if service.spec.is_guarded() {
         fill_defaults(service, is_explicit);
+        if !service.explicit.pace && cluster.has_level(Level::RELEASES) {
+            service
+                .spec
+                .labels
+                .insert(IMPLIED_PARALLELISM.to_owned(), "true".to_owned());
+        }
     }
     false
+}
+
+/// Returns the label of a new service; `None` if the cluster's level has no such default.
+fn default_label(service: &StackService, sites: &Sites, cluster: &Cluster) -> Option<&'static str> {
+    let spec = &service.spec;
+    let has_releases = cluster.has_level(Level::RELEASES);
+    let is_site = sites.contains_key(&spec.name) && cluster.has_level(Level::GUARDED_UPDATES);
+    let is_backend = has_releases && sites.values().any(|needed| needed.contains(&spec.name));
+
+    if (is_site || is_backend) && spec.suits_default_guard() {
+        return Some(GUARDED);
+    }
+    has_releases.then_some(AUTO)
+}
+
+fn note_on_data(spec: &ServiceSpec) -> Option<String> {
+    let mount = spec.data_mounts().next().filter(|_| has_routes(spec))?;
+    Some(format!(
+        "{} writes to {}, so its updates are not guarded; mount that with ':ro', or add '{UPDATE}: {GUARDED}' to its \
+         deploy.labels",
+        spec.name, mount.target
+    ))
+}
+
+/// Keeps the default pace, which is new in 0.6, from being the only reason to update a service.
+pub(super) fn postpone_pace(step: &mut ServiceStep) {
+    step.changes.retain(|change| {
+        !matches!(change, Change::Field { path, old, .. } if path.ends_with(IMPLIED_PARALLELISM) && old.is_null())
+    });
+    if step.action == Action::Update && step.changes.is_empty() {
+        step.action = Action::Keep;
+    }
 }
 
 /// Sets what a guarded update needs, where the file is silent: the new task starts first, and a failure is rolled back.
@@ -117,22 +176,30 @@ fn routed_ports(spec: &ServiceSpec) -> BTreeSet<u16> {
     routes.iter().map(|route| route.port).collect()
 }
 
-/// Suggests guarded updates with a service's next change, and labels the service so that this happens only once.
-pub(super) fn offer(step: &mut ServiceStep, plan: &mut Plan) {
-    if step.action == Action::Keep {
-        return;
+/// Labels the changed services among those that have `inherited` Swarm's settings, so that each gets the hint once.
+pub(super) fn offer(inherited: &[String], cluster: &Cluster, plan: &mut Plan) {
+    let mut names = Vec::new();
+    for step in &mut plan.services {
+        if step.action != Action::Keep && inherited.contains(&step.spec.name) {
+            step.spec.labels.insert(UPDATE.to_owned(), SWARM.to_owned());
+            names.push(step.spec.name.as_str());
+        }
     }
 
-    step.spec.labels.insert(UPDATE.to_owned(), SWARM.to_owned());
+    let subject = match names[..] {
+        [] => return,
+        [name] => format!("{name} keeps its"),
+        _ => format!("{} keep their", names.join(", ")),
+    };
+    let value = if cluster.has_level(Level::RELEASES) {
+        AUTO
+    } else {
+        GUARDED
+    };
     plan.notes.push(format!(
-        "{} keeps its update settings; for its old version to serve until a new one has proved itself, {}",
-        step.spec.name,
-        opt_in()
+        "{subject} update settings; to have releases checked, and undone if they fail, add '{UPDATE}: {value}' to \
+         deploy.labels"
     ));
-}
-
-fn opt_in() -> String {
-    format!("add '{UPDATE}: {GUARDED}' to its deploy.labels")
 }
 
 #[cfg(test)]
@@ -166,7 +233,7 @@ mod tests {
 
     #[test]
     fn a_new_stateless_site_is_guarded_and_explicit_settings_win() {
-        let swarm = "- stop-first pause stop-first";
+        let auto = "auto stop-first pause stop-first";
         for (file, want) in [
             (
                 site("a", "", ""),
@@ -192,8 +259,8 @@ mod tests {
                 site("a", "", "labels: {shoal.update: swarm},"),
                 "swarm stop-first pause stop-first",
             ),
-            (site("a", "", "volumes: ['./data:/data'],"), swarm),
-            ("services: {web: {image: a}}".to_owned(), swarm),
+            (site("a", "", "volumes: ['./data:/data'],"), auto),
+            ("services: {web: {image: a}}".to_owned(), auto),
         ] {
             let mut fixture = Fixture::upgraded();
             fixture.deploy(&file);
@@ -209,7 +276,7 @@ mod tests {
         fixture.cluster.level = Some(Level::CURRENT);
         assert_eq!(fixture.deploy(&site("a", "", "")), [""; 0]);
 
-        assert!(fixture.deploy(&site("b", "", ""))[0].contains("add 'shoal.update: guarded'"));
+        assert!(fixture.deploy(&site("b", "", ""))[0].contains("add 'shoal.update: auto'"));
         assert!(
             !fixture
                 .deploy(&site("c", "", ""))
@@ -218,7 +285,7 @@ mod tests {
         );
         assert_eq!(settings(&fixture), "swarm stop-first pause stop-first");
 
-        fixture.deploy(&site("c", "", "labels: {shoal.update: guarded},"));
+        fixture.deploy(&site("c", "", "labels: {shoal.update: auto},"));
         assert_eq!(
             settings(&fixture),
             "guarded start-first? rollback start-first"
@@ -235,7 +302,7 @@ mod tests {
             lines.concat().contains("its updates are not guarded"),
             "{lines:?}"
         );
-        assert_eq!(settings(&fixture), "- stop-first pause stop-first");
+        assert_eq!(settings(&fixture), "auto stop-first pause stop-first");
 
         fixture.deploy(&site("a", "", ""));
         assert!(settings(&fixture).starts_with("guarded"));

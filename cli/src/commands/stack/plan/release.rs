@@ -1,0 +1,171 @@
+//! Decides which services make up a release, and which of them return to their previous version if it fails.
+
+use shoal_compose::StackService;
+use shoal_protocol::spec::image_volumes::DATA_OF;
+use shoal_protocol::spec::schedule::Schedule;
+use shoal_protocol::spec::{FailureAction, ServiceSpec};
+
+use super::guard::{Sites, has_routes};
+use super::{Plan, ServiceStep};
+use crate::commands::stack::cluster::Cluster;
+use crate::commands::stack::history_record;
+use crate::commands::stack::release::{OnFailure, Release};
+use crate::commands::stack::rollback_record::{Previous, Record};
+
+impl OnFailure {
+    /// Decides for a service whose defaults are filled in. `has_opted_in` is true if its file asks for a guard.
+    pub(super) fn of(service: &StackService, has_opted_in: bool) -> Self {
+        let spec = &service.spec;
+        let is_scheduled = matches!(Schedule::of(spec), Ok(Some(_)));
+        if service.explicit.failure_action || has_opted_in {
+            match spec.update_policy().failure_action {
+                FailureAction::Rollback => Self::Return,
+                FailureAction::Pause | FailureAction::Continue => Self::Configured,
+            }
+        } else if spec.checks_readiness() || is_scheduled {
+            Self::by_data(spec)
+        } else {
+            Self::Configured
+        }
+    }
+
+    fn by_data(spec: &ServiceSpec) -> Self {
+        if spec.suits_default_guard() && !spec.labels.contains_key(DATA_OF) {
+            Self::ReturnIfStateless
+        } else {
+            Self::Stateful
+        }
+    }
+}
+
+impl Release {
+    /// Finds the members in the deployment's rollback `record`.
+    pub(super) fn new(record: &Record, sites: &Sites, plan: &Plan, cluster: &Cluster) -> Self {
+        let mut release = Self::default();
+        if !history_record::has_good_state(cluster, &plan.stack) {
+            return release;
+        }
+
+        for previous in &record.services {
+            let step = plan.step(&previous.name);
+            let on_failure = match (step, &previous.spec) {
+                _ if previous.runs_once => OnFailure::RanOnce,
+                (Some(step), _) => step.on_failure,
+                (None, Some(spec)) if spec.checks_readiness() => OnFailure::by_data(spec),
+                (None, _) => OnFailure::Configured,
+            };
+            release.members.insert(previous.name.clone(), on_failure);
+
+            if step.is_some_and(|step| is_new_backend(step, previous, cluster)) {
+                let fronts = sites
+                    .iter()
+                    .filter(|(_, needed)| needed.contains(&previous.name));
+                release.fronts.extend(fronts.map(|(site, _)| site.clone()));
+            }
+        }
+
+        for step in &plan.services {
+            release.link(step, cluster);
+        }
+        release
+    }
+
+    /// Lets all services of a handover stay if one of them does.
+    fn link(&mut self, step: &ServiceStep, cluster: &Cluster) {
+        let names = step.partners().into_iter().chain([step.spec.name.as_str()]);
+        let (returning, staying): (Vec<&str>, Vec<&str>) =
+            names.partition(|name| self.returns(name, cluster));
+        if !staying.is_empty() {
+            self.members.extend(
+                returning
+                    .into_iter()
+                    .map(|name| (name.to_owned(), OnFailure::Linked)),
+            );
+        }
+    }
+}
+
+fn is_new_backend(step: &ServiceStep, previous: &Previous, cluster: &Cluster) -> bool {
+    let is_new = previous.spec.as_ref().is_some_and(|old| {
+        !old.as_shown().has_same_tasks(&step.spec.as_shown())
+            || cluster.new_images.contains(&old.name)
+    });
+    is_new && step.spec.guard().is_some() && !has_routes(&step.spec)
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::commands::stack::testing::Fixture;
+
+    fn shop(image: &str, replicas: u32) -> String {
+        let data = "volumes: ['data:/data']";
+        format!(
+            "volumes: {{data: {{}}}}
+services:
+  proxy: {{image: p, depends_on: [app], labels: {{shoal.http.80: a.test}}}}
+  app: {{image: {image}, depends_on: {{migrate: {{condition: service_completed_successfully}}}}, links: [api, db]}}
+  api: {{image: {image}, deploy: {{replicas: {replicas}}}}}
+  migrate: {{image: {image}}}
+  worker: {{image: {image}}}
+  db: {{image: {image}, {data}}}
+  uploads: {{image: {image}, {data}, labels: {{shoal.update: guarded}}}}
+  paused: {{image: {image}, deploy: {{update_config: {{failure_action: pause}}}}}}
+  swarm: {{image: {image}, labels: {{shoal.update: swarm}}}}"
+        )
+    }
+
+    #[test]
+    fn the_stateless_dependencies_of_a_site_are_guarded() {
+        let mut fixture = Fixture::upgraded();
+        fixture.deploy(&shop("a", 1));
+
+        let guarded = fixture
+            .cluster
+            .services
+            .iter()
+            .filter(|(_, service)| service.spec.is_guarded());
+        assert_eq!(
+            Vec::from_iter(guarded.map(|(name, _)| name)),
+            ["s_api", "s_app", "s_proxy", "s_uploads"]
+        );
+    }
+
+    #[test]
+    fn stateless_services_return_and_explicit_settings_win() {
+        let mut fixture = Fixture::upgraded();
+        assert!(
+            fixture
+                .plan(&shop("a", 1))
+                .unwrap()
+                .release
+                .members
+                .is_empty()
+        );
+        fixture.release(&shop("a", 1), "");
+
+        let release = fixture.plan(&shop("b", 1)).unwrap().release;
+        let returning = release
+            .members
+            .keys()
+            .filter(|name| release.returns(name, &fixture.cluster));
+        assert_eq!(
+            Vec::from_iter(returning),
+            ["s_api", "s_app", "s_uploads", "s_worker"]
+        );
+        assert_eq!(Vec::from_iter(release.fronts), ["s_proxy"]);
+    }
+
+    #[test]
+    fn scaling_a_backend_does_not_require_its_site_to_work() {
+        let mut fixture = Fixture::upgraded();
+        fixture.release(&shop("a", 1), "");
+        assert!(
+            fixture
+                .plan(&shop("a", 5))
+                .unwrap()
+                .release
+                .fronts
+                .is_empty()
+        );
+    }
+}

@@ -260,6 +260,8 @@ async fn converge(
         let failure = match verdict {
             Verdict::Done => return Ok(()),
             Verdict::Failed(reason) => Some(reason),
+            // The new version serves, and its watch ends by itself.
+            Verdict::InProgress if is_watched(&service) => None,
             Verdict::InProgress => watchdog
                 .and_then(|watchdog| watchdog.check(&mut observations, &tasks, Instant::now())),
         };
@@ -510,8 +512,13 @@ fn slot_remark(task: &Task, predecessor: Option<&Task>) -> String {
     }
 }
 
+/// Returns true if all new tasks of a guarded update serve.
+pub(crate) fn is_watched(service: &Service) -> bool {
+    wait_of(service).starts_with(UpdateMessage::WATCHING)
+}
+
 /// Returns what the update of a service is waiting for; empty if it does not report that.
-pub(crate) fn wait_of(service: &Service) -> &str {
+fn wait_of(service: &Service) -> &str {
     let update = service.update_status.as_ref();
     match update.and_then(|update| UpdateMessage::parse(&update.message)) {
         Some(UpdateMessage::InProgress { reason }) => reason,
@@ -519,14 +526,14 @@ pub(crate) fn wait_of(service: &Service) -> &str {
     }
 }
 
-/// Returns the newest of these tasks for each slot.
+/// Returns the newest of these tasks for each slot. One that has outlived its successor counts as newer.
 pub(crate) fn newest_by_slot<'a>(
     tasks: impl Iterator<Item = &'a Task>,
 ) -> BTreeMap<String, &'a Task> {
     let mut newest: BTreeMap<String, &Task> = BTreeMap::new();
     for task in tasks {
         let known = newest.entry(slot_key(task)).or_insert(task);
-        if task.created_at > known.created_at {
+        if (!is_retired(task), &task.created_at) > (!is_retired(known), &known.created_at) {
             *known = task;
         }
     }

@@ -34,7 +34,7 @@ pub(crate) struct Routes {
 #[derive(Debug, Default)]
 pub(crate) struct Baseline {
     /// The status of each route that has worked before, and so has to work afterwards.
-    statuses: BTreeMap<String, Option<u16>>,
+    pub(crate) statuses: BTreeMap<String, Option<u16>>,
     /// The services whose routes have to work in any case.
     pub(crate) required: BTreeSet<String>,
 }

@@ -12,7 +12,7 @@ use super::cluster::Cluster;
 use super::lock::{self, Lock, Purpose};
 use super::outcome::Outcome;
 use super::plan::{Action, Plan, RecordChange, ServiceStep};
-use super::{history, migrate_data};
+use super::{history, history_record, migrate_data, rollback_record};
 use crate::client::Client;
 use crate::commands::cluster::node_loss;
 use crate::commands::route::deployed::{Baseline, Routes};
@@ -159,7 +159,13 @@ impl Executor<'_> {
         self.lock.confirm().await?;
 
         let baseline = self.baseline().await;
-        let entry = history::begin(self.client, self.plan, self.cluster).await;
+        let entry = history::begin(
+            self.client,
+            self.plan,
+            baseline.statuses.clone(),
+            self.cluster,
+        )
+        .await;
         let (outcome, result) = match self.make_changes(&baseline).await {
             Ok(outcome) => (outcome, Ok(())),
             Err(abort) => {
@@ -188,11 +194,25 @@ impl Executor<'_> {
             return Baseline::default();
         }
 
-        let judged = self
-            .routed_specs()
-            .filter(|spec| spec.update_policy().failure_action != FailureAction::Continue);
-        let mut baseline = Baseline::take(self.client, judged).await;
-        baseline.required.clone_from(&self.plan.release.fronts);
+        // A route may pass to another service, as in a rename.
+        let stack = &self.plan.stack;
+        let mut judged =
+            Vec::from_iter(self.cluster.services_of(stack).map(|service| &service.spec));
+        judged.retain(|spec| {
+            let step = self.plan.step(&spec.name);
+            step.is_none_or(|step| {
+                step.spec.update_policy().failure_action != FailureAction::Continue
+            })
+        });
+        let mut baseline = Baseline::take(self.client, judged.into_iter()).await;
+
+        // A retry must not succeed because the first attempt has broken the site.
+        if rollback_record::is_unfinished(self.cluster, stack) {
+            baseline
+                .statuses
+                .extend(history_record::earlier_routes(self.cluster, stack));
+        }
+        baseline.required = &self.plan.release.fronts | &self.plan.release.sites;
         if self.plan.record == RecordChange::Consume {
             baseline.forget_statuses();
         }

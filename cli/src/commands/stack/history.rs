@@ -5,7 +5,7 @@ use serde_json::Value;
 use shoal_protocol::docker_api::{Created, File};
 
 use super::cluster::Cluster;
-use super::history_record::{self, RESULT_LABEL};
+use super::history_record::{self, RESULT_LABEL, RouteStatuses};
 use super::outcome::Outcome;
 use super::plan::Plan;
 use super::project::StackArg;
@@ -64,7 +64,12 @@ pub(super) async fn run(client: &Client, args: HistoryArgs) -> Result<(), CliErr
 }
 
 /// Adds an entry for a plan, unless the plan changes no service. Such a plan continues an unfinished entry.
-pub(super) async fn begin(client: &Client, plan: &Plan, cluster: &Cluster) -> Option<OpenEntry> {
+pub(super) async fn begin(
+    client: &Client,
+    plan: &Plan,
+    routes: RouteStatuses,
+    cluster: &Cluster,
+) -> Option<OpenEntry> {
     if history_record::describe(plan, cluster).is_empty() {
         let last = history_record::read(cluster, &plan.stack).pop()?;
         let config_id = history_record::stored(cluster, &plan.stack)
@@ -84,7 +89,7 @@ pub(super) async fn begin(client: &Client, plan: &Plan, cluster: &Cluster) -> Op
         or_warn(saved);
     }
 
-    let history = history_record::next(plan, cluster);
+    let history = history_record::next(plan, routes, cluster);
     let Created { id, .. } = or_warn(client.post("/configs/create", &history).await)?;
 
     let mut obsolete = history_record::stored(cluster, &plan.stack);

@@ -4,6 +4,8 @@
 //! data of a config is immutable, so the result of the last entry is a label. Unless that reports success, the result
 //! is derived from the state of the services, since the cluster continues without the client.
 
+use std::collections::BTreeMap;
+
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
@@ -26,6 +28,9 @@ pub(super) const RESULT_LABEL: &str = "shoal.stack.result";
 const ENTRIES_MAX: usize = 50;
 const CHANGES_CHARS_MAX: usize = 1000;
 
+/// The status of the check path of each route, by its name.
+pub(super) type RouteStatuses = BTreeMap<String, Option<u16>>;
+
 /// A deployment or rollback that has changed a service.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
@@ -40,6 +45,9 @@ pub(super) struct Entry {
     /// The changes that the command intended. Only the last entry has them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     expected: Vec<Expected>,
+    /// The routes that worked before the command. Only the last entry has them.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    routes: RouteStatuses,
     /// True if the cluster has all those changes.
     #[serde(skip)]
     is_written: bool,
@@ -87,13 +95,14 @@ pub(super) fn has_good_state(cluster: &Cluster, stack: &str) -> bool {
 }
 
 /// Returns the config with the history so far, and a new entry for a plan.
-pub(super) fn next(plan: &Plan, cluster: &Cluster) -> FileBody {
+pub(super) fn next(plan: &Plan, routes: RouteStatuses, cluster: &Cluster) -> FileBody {
     let entry = Entry {
         author: author(),
         command: command(plan).to_owned(),
         changes: describe(plan, cluster),
         commit: plan.commit.clone(),
         expected: outcome::expected(plan, cluster),
+        routes,
         ..Entry::default()
     };
 
@@ -145,17 +154,29 @@ fn revision(config: &File) -> Option<u64> {
     config.spec.labels.get(REVISION_LABEL)?.parse().ok()
 }
 
-/// Decodes a history. Its last entry gets its time from the config, so all times come from the cluster's clock.
-fn entries(config: &File, cluster: &Cluster) -> Vec<Entry> {
-    let data = STANDARD.decode(config.spec.data.as_deref().unwrap_or_default());
-    let mut entries: Vec<Entry> = decode(&data.unwrap_or_default()).unwrap_or_default();
+/// Returns the routes that worked before the last command.
+pub(super) fn earlier_routes(cluster: &Cluster, stack: &str) -> RouteStatuses {
+    let last = stored(cluster, stack)
+        .pop()
+        .and_then(|config| decoded(config).pop());
+    last.unwrap_or_default().routes
+}
 
+fn decoded(config: &File) -> Vec<Entry> {
+    let data = STANDARD.decode(config.spec.data.as_deref().unwrap_or_default());
+    decode(&data.unwrap_or_default()).unwrap_or_default()
+}
+
+/// Reads a history. Its last entry gets its time from the config, so all times come from the cluster's clock.
+fn entries(config: &File, cluster: &Cluster) -> Vec<Entry> {
+    let mut entries = decoded(config);
     if let Some(last) = entries.last_mut() {
         let nanos = time::parse_rfc3339(&config.created_at).unwrap_or_default();
         last.created_at = time::utc((nanos / time::SECOND_NANOS) as i64);
 
         let reported = config.spec.labels.get(RESULT_LABEL);
         let reported = Outcome::from_name(reported.map_or("", String::as_str));
+        last.routes.clear();
         last.is_written = last
             .expected
             .iter()

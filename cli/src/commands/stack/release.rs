@@ -12,6 +12,8 @@ pub(super) struct Release {
     pub(super) members: BTreeMap<String, OnFailure>,
     /// The sites behind which a guarded service gets a new version. Only their routes show whether it works.
     pub(super) fronts: BTreeSet<String>,
+    /// The sites that get a new version themselves.
+    pub(super) sites: BTreeSet<String>,
 }
 
 /// What happens to a service if its release fails.

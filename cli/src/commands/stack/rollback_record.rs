@@ -87,6 +87,14 @@ pub(super) fn stored<'a>(cluster: &'a Cluster, stack: &str) -> Vec<&'a File> {
     records
 }
 
+/// Returns true if the last deployment has neither succeeded nor been undone.
+pub(super) fn is_unfinished(cluster: &Cluster, stack: &str) -> bool {
+    // The label also stays if the client exited early. The history tells whether the cluster succeeded without it.
+    let last = stored(cluster, stack).pop();
+    last.is_some_and(|file| file.spec.labels.contains_key(UNFINISHED_LABEL))
+        && history_record::last_succeeded(cluster, stack).is_none()
+}
+
 fn number(file: &File) -> Option<u64> {
     file.spec.labels.get(RECORD_LABEL)?.parse().ok()
 }
@@ -112,12 +120,7 @@ impl Record {
 
     /// Returns the record for a deployment. If the previous deployment failed, a rollback has to undo both.
     pub(super) fn next(cluster: &Cluster, stack: &str, changed: Vec<Previous>) -> Self {
-        // The label also stays if the client exited early. The history tells whether the cluster succeeded without it.
-        let has_failed = stored(cluster, stack)
-            .last()
-            .is_some_and(|file| file.spec.labels.contains_key(UNFINISHED_LABEL))
-            && history_record::last_succeeded(cluster, stack).is_none();
-        let mut record = if has_failed {
+        let mut record = if is_unfinished(cluster, stack) {
             Self::last(cluster, stack).unwrap_or_default()
         } else {
             Self::default()

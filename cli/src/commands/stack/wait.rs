@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use shoal_compose::Condition;
 use shoal_protocol::TaskState;
-use shoal_protocol::docker_api::{Service, Task, UpdateMessage};
+use shoal_protocol::docker_api::{Service, Task};
 use shoal_protocol::spec::{ModeKind, STOP_GRACE_NANOS_DEFAULT};
 use shoal_protocol::value::UpdateState;
 
@@ -145,7 +145,7 @@ fn serving_verdict(service: &Service, tasks: &[Task]) -> Verdict {
     // A task that runs may still be held back by its guard.
     let is_checked =
         service.spec.guard().is_some() && service.update_state() == Some(UpdateState::Updating);
-    if is_checked && !progress::wait_of(service).starts_with(UpdateMessage::WATCHING) {
+    if is_checked && !progress::is_watched(service) {
         return Verdict::InProgress;
     }
     verdict(Condition::Healthy, service, tasks)

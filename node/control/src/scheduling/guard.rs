@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use shoal_protocol::spec::ServiceSpec;
 use shoal_protocol::value::{UpdateState, Verdict};
 use shoal_protocol::{Level, ServiceId, TaskId};
 
@@ -76,4 +77,24 @@ pub(crate) fn restored_template(service: ServiceId, store: &Store) -> Option<Str
     // A version that had completed would have become the previous spec.
     let is_rejected = object.rolled_back && object.previous_spec.is_none();
     (is_rejected && is_under_way && spec.is_guarded()).then(|| spec.template().to_json())
+}
+
+/// Returns whether a guarded update has been written, and its holder has yet to begin it.
+pub(crate) fn is_pending(service: ServiceId, store: &Store) -> bool {
+    let (Some(object), Some(spec)) = (store.service(service), store.service_spec(service)) else {
+        return false;
+    };
+    if !spec.is_guarded()
+        || object.rolled_back
+        || object.progress_of_update(store.progress(service)).is_some()
+    {
+        return false;
+    }
+
+    let mut tasks = store.slots(service).flat_map(|(_, slot)| slot.current());
+    tasks.any(|task| task.index < object.update_index())
+        && object
+            .previous_spec
+            .as_deref()
+            .is_some_and(|json| ServiceSpec::read(json).is_ok_and(|old| !old.has_same_tasks(spec)))
 }

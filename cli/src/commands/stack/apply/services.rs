@@ -10,7 +10,7 @@ use super::legacy_handover::Versions;
 use super::objects::NewIds;
 use super::{Abort, Executor, failed, print_line};
 use crate::client::escape;
-use crate::commands::stack::plan::{Action, ServiceStep, terms, versions};
+use crate::commands::stack::plan::{Action, RecordChange, ServiceStep, terms, versions};
 use crate::commands::stack::wait::{self, Need};
 use crate::commands::volume::estimate_pause;
 use crate::error::CliError;
@@ -122,6 +122,7 @@ impl Executor<'_> {
             ));
         }
 
+        let is_rollback = self.plan.record == RecordChange::Consume;
         for name in &step.needs {
             let is_awaited = self.plan.step(name).is_some_and(|other| {
                 // Two new services may need each other to get ready, as a database does its initialiser.
@@ -134,10 +135,10 @@ impl Executor<'_> {
                 .any(|other| other.service == *name && !other.is_required);
             if is_awaited
                 && !is_optional
-                && self.plan.release.members.contains_key(name)
+                && (is_rollback || self.plan.release.members.contains_key(name))
                 && !self.args.detach
             {
-                needs.push((name, Need::NewVersion, true));
+                needs.push((name, Need::NewVersion, !is_rollback));
             }
         }
         needs

@@ -1,6 +1,8 @@
 //! Explains why a release has failed, and returns its services to their previous version.
 
 use shoal_protocol::Level;
+use shoal_protocol::docker_api::Service;
+use shoal_protocol::value::UpdateState;
 
 use super::objects::NewIds;
 use super::{Abort, ApplyArgs, Executor};
@@ -15,7 +17,8 @@ use crate::error::CliError;
 use crate::output::{is_for_people, warn};
 use crate::progress::{Changed, Watchdog};
 
-/// Number of attempts to write the previous specs. A write conflicts with a rollback that the cluster begins itself.
+/// Number of attempts to write the previous specs. The cluster may begin a rollback itself meanwhile, and a write
+/// of the release that was in doubt may still take effect.
 const ATTEMPTS_MAX: usize = 3;
 
 impl Executor<'_> {
@@ -130,11 +133,14 @@ impl Executor<'_> {
     /// remains, so that `stack rollback` finds only those, and not the good deployment before.
     async fn undo(&self) -> Result<(), CliError> {
         let stack = &self.plan.stack;
-        for attempt in 1..=ATTEMPTS_MAX {
-            match self.restore_members().await {
-                Ok(()) => break,
-                Err(Abort::Step { .. }) if attempt < ATTEMPTS_MAX => {}
-                Err(abort) => return Err(abort.into_error()),
+        let mut restored = self.restore_members().await;
+        for _ in 1..ATTEMPTS_MAX {
+            if matches!(
+                restored,
+                Err(Abort::Step { .. }
+                    | Abort::Other(CliError::Failed(_) | CliError::Daemon { .. }))
+            ) {
+                restored = self.restore_members().await;
             }
         }
 
@@ -146,11 +152,18 @@ impl Executor<'_> {
                 && let Some(reason) = member.reason_to_stay(name, &cluster)
                 && has_changed(&previous, &cluster)
             {
-                warn(&[format!("{name} is not rolled back, as {reason}")]);
+                let state = cluster.services.get(name).and_then(Service::update_state);
+                let paused = if state == Some(UpdateState::Paused) {
+                    "; while its update is paused, new tasks get the previous version"
+                } else {
+                    ""
+                };
+                warn(&[format!("{name} is not rolled back, as {reason}{paused}")]);
                 is_complete &= *member == OnFailure::RanOnce;
             }
         }
 
+        restored.map_err(Abort::into_error)?;
         if is_complete {
             return self.mark_record_finished(&cluster).await;
         }

@@ -106,7 +106,8 @@ impl Executor<'_> {
 
     /// Completes if a site keeps failing with a new backend, whose old tasks may then still be in reserve.
     async fn broken_front(&self, services: &[Changed], baseline: &Baseline) -> Abort {
-        if baseline.required.is_empty() {
+        let fronts = &self.plan.release.fronts;
+        if fronts.is_empty() || !self.is_checked() {
             return pending().await;
         }
 
@@ -123,7 +124,7 @@ impl Executor<'_> {
         loop {
             let fronts = self
                 .routed_specs()
-                .filter(|spec| baseline.required.contains(&spec.name));
+                .filter(|spec| fronts.contains(&spec.name));
             let routes = Routes::check(self.client, fronts, true, baseline).await;
             if let Some(cause) = routes.rejection(baseline) {
                 return Abort::Routes { routes, cause };

@@ -16,13 +16,12 @@ impl OnFailure {
     /// Decides for a service whose defaults are filled in. `has_opted_in` is true if its file asks for a guard.
     pub(super) fn of(service: &StackService, has_opted_in: bool) -> Self {
         let spec = &service.spec;
-        let is_scheduled = matches!(Schedule::of(spec), Ok(Some(_)));
         if service.explicit.failure_action || has_opted_in {
             match spec.update_policy().failure_action {
                 FailureAction::Rollback => Self::Return,
                 FailureAction::Pause | FailureAction::Continue => Self::Configured,
             }
-        } else if spec.checks_readiness() || is_scheduled {
+        } else if spec.checks_readiness() || is_scheduled(spec) {
             Self::by_data(spec)
         } else {
             Self::Configured
@@ -49,6 +48,7 @@ impl Release {
         for previous in &record.services {
             let step = plan.step(&previous.name);
             let on_failure = match (step, &previous.spec) {
+                (Some(step), None) if is_scheduled(&step.spec) => step.on_failure,
                 _ if previous.runs_once => OnFailure::RanOnce,
                 (Some(step), _) => step.on_failure,
                 (None, Some(spec)) if spec.checks_readiness() => OnFailure::by_data(spec),
@@ -56,7 +56,12 @@ impl Release {
             };
             release.members.insert(previous.name.clone(), on_failure);
 
-            if step.is_some_and(|step| is_new_backend(step, previous, cluster)) {
+            let Some(step) = step.filter(|step| is_checked_version(step, previous, cluster)) else {
+                continue;
+            };
+            if has_routes(&step.spec) {
+                release.sites.insert(previous.name.clone());
+            } else if step.spec.is_guarded() {
                 let fronts = sites
                     .iter()
                     .filter(|(_, needed)| needed.contains(&previous.name));
@@ -85,12 +90,19 @@ impl Release {
     }
 }
 
-fn is_new_backend(step: &ServiceStep, previous: &Previous, cluster: &Cluster) -> bool {
+fn is_scheduled(spec: &ServiceSpec) -> bool {
+    matches!(Schedule::of(spec), Ok(Some(_)))
+}
+
+/// Returns true if a step gives a deployed service a new version that has to be checked.
+fn is_checked_version(step: &ServiceStep, previous: &Previous, cluster: &Cluster) -> bool {
     let is_new = previous.spec.as_ref().is_some_and(|old| {
         !old.as_shown().has_same_tasks(&step.spec.as_shown())
             || cluster.new_images.contains(&old.name)
     });
-    is_new && step.spec.guard().is_some() && !has_routes(&step.spec)
+    is_new
+        && step.spec.checks_readiness()
+        && step.spec.update_policy().failure_action != FailureAction::Continue
 }
 
 #[cfg(test)]
@@ -153,6 +165,16 @@ services:
             ["s_api", "s_app", "s_uploads", "s_worker"]
         );
         assert_eq!(Vec::from_iter(release.fronts), ["s_proxy"]);
+    }
+
+    #[test]
+    fn a_new_scheduled_job_returns_too() {
+        let mut fixture = Fixture::upgraded();
+        fixture.release(&shop("a", 1), "");
+
+        let job = "\n  cron: {image: b, deploy: {mode: replicated-job, labels: {shoal.schedule: '0 0 * * *'}}}";
+        let release = fixture.plan(&(shop("b", 1) + job)).unwrap().release;
+        assert!(release.returns("s_cron", &fixture.cluster));
     }
 
     #[test]

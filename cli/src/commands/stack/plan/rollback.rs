@@ -2,6 +2,7 @@
 
 use shoal_protocol::docker_api::Service;
 use shoal_protocol::spec::ServiceSpec;
+use shoal_protocol::value::UpdateState;
 
 use super::error::PlanError;
 use super::{
@@ -12,7 +13,8 @@ use crate::commands::stack::belongs;
 use crate::commands::stack::cluster::Cluster;
 use crate::commands::stack::rollback_record::{Previous, Record};
 
-/// Returns the plan that undoes the changes of a record, last one first.
+/// Returns the plan that undoes the changes of a record, last one first, but those of stateful services before all
+/// others.
 pub(crate) fn plan(stack: &str, record: Record, cluster: &Cluster) -> Result<Plan, PlanError> {
     let mut plan = Plan {
         stack: stack.to_owned(),
@@ -23,6 +25,7 @@ pub(crate) fn plan(stack: &str, record: Record, cluster: &Cluster) -> Result<Pla
         undo(previous, cluster, &mut plan);
     }
 
+    order_by_data(&mut plan);
     checks::remove_replaced_first(&mut plan, cluster);
     handover::order(&mut plan, &[], cluster)?;
     routes::release_first(&mut plan, cluster);
@@ -31,6 +34,26 @@ pub(crate) fn plan(stack: &str, record: Record, cluster: &Cluster) -> Result<Pla
     volumes::warn(&mut plan, cluster);
     handover::name_abandoned_data(&mut plan, cluster);
     Ok(plan)
+}
+
+/// Lets stateless services wait for the stateful ones, which may get an earlier password back. A record does not say
+/// which services depend on which.
+fn order_by_data(plan: &mut Plan) {
+    plan.services
+        .sort_by_key(|step| step.spec.suits_default_guard());
+
+    let mut stateful = Vec::new();
+    for step in plan
+        .services
+        .iter_mut()
+        .filter(|step| step.action != Action::Keep)
+    {
+        if step.spec.suits_default_guard() {
+            step.needs.clone_from(&stateful);
+        } else {
+            stateful.push(step.spec.name.clone());
+        }
+    }
 }
 
 /// Plans to return one service to its previous state.
@@ -67,7 +90,14 @@ fn undo(previous: Previous, cluster: &Cluster, plan: &mut Plan) {
     plan.services.push(service_step(spec, running));
 }
 
-fn service_step(spec: ServiceSpec, running: Option<&Service>) -> ServiceStep {
+fn service_step(mut spec: ServiceSpec, running: Option<&Service>) -> ServiceStep {
+    // The same tasks would leave an earlier rollback paused.
+    if let Some(running) = running
+        && running.update_state() == Some(UpdateState::RollbackPaused)
+    {
+        spec.task_template.force_update = running.spec.task_template.force_update.wrapping_add(1);
+    }
+
     let changes = running
         .map(|running| differences(&running.spec, &spec))
         .unwrap_or_default();

@@ -43,10 +43,16 @@ impl Declared {
     /// Reads the routes of all services. Earlier versions stored labels without validation, so malformed labels are
     /// ignored, and if two services have the same route, the one with the lower ID gets it.
     pub fn new(store: &Store) -> Self {
+        Self::with_extra(store, Vec::new())
+    }
+
+    /// Like [`Self::new`], with further routes that yield to those of the services.
+    pub(super) fn with_extra(store: &Store, extra: Vec<(ServiceId, HttpRoute)>) -> Self {
         let mut routes: Vec<(ServiceId, HttpRoute)> = Vec::new();
         for (id, _, spec) in store.services() {
             routes.extend(routes_of(spec, store).into_iter().map(|route| (id, route)));
         }
+        routes.extend(extra);
 
         // Without the cluster's record the directory is unknown, and falling back to the default would be wrong.
         if routes.is_empty() || store.cluster().is_none() {

@@ -3,12 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_balancer::{Rollout, Scrutiny};
+use shoal_protocol::http::HttpRoute;
+use shoal_protocol::spec::ServiceSpec;
 use shoal_protocol::value::UpdateState;
 use shoal_protocol::{NodeId, ServiceId, TaskId};
 
-use super::declared::ingress_nodes;
+use super::declared::{ingress_nodes, routes_of};
 use crate::membership::view::Health;
 use crate::network::endpoints::Endpoint;
+use crate::scheduling::guard;
 use crate::state::store::Store;
 
 /// Describes the reachable `endpoints` of a service for the proxy of node `me`. Empty if no update is in progress.
@@ -55,6 +58,31 @@ pub(super) fn of_service(
         );
     }
     rollouts
+}
+
+/// Returns the routes that guarded updates in progress replace by others. The old tasks serve them until they stop, as
+/// the update may yet be rolled back.
+pub(super) fn former_routes(store: &Store) -> Vec<(ServiceId, HttpRoute)> {
+    let mut former = Vec::new();
+    for (id, object, spec) in store
+        .services()
+        .filter(|(id, ..)| guard::is_pending(*id, store) || guard::is_guarding(*id, store))
+    {
+        let Some(Ok(previous)) = object.previous_spec.as_deref().map(ServiceSpec::read) else {
+            continue;
+        };
+
+        let current = routes_of(spec, store);
+        for route in routes_of(&previous, store) {
+            if !current
+                .iter()
+                .any(|new| new.host == route.host && new.path == route.path)
+            {
+                former.push((id, route));
+            }
+        }
+    }
+    former
 }
 
 /// Returns the one ingress node that probes the tasks of `node`: itself if possible, where no link distorts the result.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use shoal_balancer::Rollout;
+use shoal_balancer::{Rollout, Scrutiny};
 use shoal_protocol::docker_api::TaskBlocker;
 use shoal_protocol::http::{HttpRoute, HttpSettings};
 use shoal_protocol::spec::{OnNodeLoss, PublishMode, ServiceSpec, validate};
@@ -72,6 +72,16 @@ pub struct Upstream {
     pub rollouts: BTreeMap<TaskId, Rollout>,
 }
 
+impl Upstream {
+    fn remove_canaries(&mut self) {
+        self.backends.retain(|task, _| {
+            self.rollouts
+                .get(task)
+                .is_none_or(|rollout| rollout.scrutiny == Scrutiny::None)
+        });
+    }
+}
+
 impl HttpTable {
     /// Returns true if this node cannot serve a route that other ingress nodes probably can.
     pub fn is_cut_off(&self, upstream: &Upstream) -> bool {
@@ -100,10 +110,18 @@ pub fn http_table(
     isolation: Isolation,
     health: impl Fn(NodeId) -> Health,
 ) -> HttpTable {
-    let declared = Declared::new(store);
-    let routes: Vec<_> = with_upstreams(&declared, store, Some(me), &health)
-        .map(|(_, route, upstream)| (route.clone(), upstream))
-        .collect();
+    let former = rollout::former_routes(store);
+    let declared = Declared::with_extra(store, former.clone());
+    let mut routes = Vec::new();
+    for (service, route, mut upstream) in with_upstreams(&declared, store, Some(me), &health) {
+        if former
+            .iter()
+            .any(|(id, old)| *id == service && old == route)
+        {
+            Arc::make_mut(&mut upstream).remove_canaries();
+        }
+        routes.push((route.clone(), upstream));
+    }
     if routes.is_empty() || !ingress_nodes(store).contains(&me) {
         return HttpTable {
             routes,

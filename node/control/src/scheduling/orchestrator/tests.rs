@@ -238,9 +238,12 @@ impl World {
                 Some(report) if report.state == state => report.since,
                 Some(_) | None => self.now.wall,
             };
+            let before = self.reports.get(&(node, task.id));
+            let startup = before.and_then(|report| report.startup.clone());
             self.reports.insert(
                 (node, task.id),
                 TaskReport {
+                    startup,
                     keeps_data,
                     since,
                     ..report(state, &error)

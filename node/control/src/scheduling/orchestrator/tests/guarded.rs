@@ -30,7 +30,7 @@ impl World {
     fn judge(&mut self, verdict: &Verdict) {
         let desired = self.desired.as_ref().unwrap();
         let tasks = self.slots.values().flat_map(Slot::current);
-        let new = tasks.filter(|task| desired.is_updated(task));
+        let new = tasks.filter(|task| desired.is_updated(task) && task.node.is_some());
         self.verdicts = Some(new.map(|task| (task.id, verdict.clone())).collect());
         self.settle();
     }

@@ -156,6 +156,12 @@ prepare_https() {
   need_python_module websockets python3-websockets
   need_python_module grpc python3-grpcio
   need_python_module flask python3-flask
+  need_python_module django python3-django
+  need_python_module psycopg2 python3-psycopg2
+  need_python_module rq python3-rq
+  need nginx nginx-light
+  need redis-server redis-server
+  need pg_lsclusters postgresql
   need gunicorn gunicorn
   need chromedriver chromium-driver
   need git git

@@ -2,6 +2,7 @@
 
 mod commands;
 mod edits;
+mod lost_client;
 mod postgres;
 mod replacement;
 mod volumes;

@@ -22,6 +22,8 @@ use super::manual::with_programs;
 use super::site::{PYTHON, Site};
 use crate::WAIT;
 
+mod stacks;
+
 /// Chromium resolves this name to the loopback address.
 const HOST: &str = "shop.localhost";
 const DEPLOY: &str = "stack deploy --resolve-image never";
@@ -198,47 +200,29 @@ fn bad_versions_of_three_replicas_are_rolled_back() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn twenty_good_versions_stay_whatever_the_database_and_one_client_do() -> Result<()> {
+fn a_good_version_waits_for_its_database_and_ignores_a_broken_page() -> Result<()> {
     on_three_nodes(|lab| {
         let mut project = Project::new(lab, 2)?;
-        project.deploy(0, "")?.success()?;
+        project.deploy(1, "")?.success()?;
         let deploy = format!("{DEPLOY} --service web");
 
-        for version in 1..=20 {
-            // The database is down throughout, goes down during the update, or comes back during it.
-            let (before, during) = [(1, 1), (0, 0), (0, 1), (1, 1), (1, 0)][version % 5];
-            let path = match version % 5 {
-                3 => format!("/broken-in-{version}"),
-                _ => "/".to_owned(),
-            };
-            project
-                .shoal(&format!("service scale db={before}"))?
-                .success()?;
-            project.edit(version, "")?;
+        project.edit(2, "")?;
+        project.visited(&deploy, "/broken-in-2")?.0.success()?;
 
-            let (output, ..) = thread::scope(|scope| {
-                scope.spawn(|| {
-                    wait_until("the update runs", WAIT, || {
-                        Ok(project
-                            .shoal("service inspect web")?
-                            .stdout
-                            .contains("watching"))
-                    })?;
-                    project.shoal(&format!("service scale -d db={during}"))
-                });
-                project.visited(&deploy, &path)
+        project.shoal("service scale db=0")?.success()?;
+        project.edit(3, "")?;
+        thread::scope(|scope| {
+            let client = scope.spawn(|| project.shoal(&deploy)?.success());
+            wait_until("the update waits", WAIT, || {
+                Ok(project
+                    .shoal("service inspect web")?
+                    .stdout
+                    .contains("status 500"))
             })?;
-
-            let is_ready = output.stderr.contains("is ready");
-            let has_regressed = before > during;
-            ensure!(
-                output.code == i32::from(has_regressed) && !(is_ready && during == 0),
-                "version {version}: {output:?}"
-            );
-            let state = project.shoal("service inspect --format {{.UpdateStatus.State}} web")?;
-            ensure!(state.stdout == "completed\n", "{version}: {state:?}");
-        }
-        Ok(())
+            project.shoal("service scale db=1")?.success()?;
+            client.join().expect("the client does not panic")
+        })?;
+        project.expect_version(3)
     })
 }
 
@@ -329,6 +313,36 @@ fn a_mistyped_port_is_rolled_back_and_an_unguarded_outage_fails_the_deployment()
 
         project.shoal("stack rollback")?.success()?;
         project.expect_version(1)
+    })
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_bad_release_under_another_host_name_or_service_name_is_undone() -> Result<()> {
+    on_three_nodes(|lab| {
+        let mut project = Project::new(lab, 1)?;
+        project.deploy(1, "")?.success()?;
+
+        project.edit(2, "500")?;
+        let bad = project.file.to_string();
+        let file = project.directory.join("compose.yml");
+        fs::write(&file, bad.replace(HOST, "new.localhost"))?;
+        let (output, failed, _) = project.visited(DEPLOY, "/")?;
+        ensure!(
+            output.code == 1 && failed == 0,
+            "{failed} requests failed: {output:?}"
+        );
+
+        fs::write(&file, bad.replace(r#""web""#, r#""app""#))?;
+        let output = project.shoal(&format!("{DEPLOY} --prune"))?;
+        ensure!(output.code == 1, "{output:?}");
+        project.expect_version(1)?;
+
+        project.edit(3, "")?;
+        project
+            .shoal(&format!("{DEPLOY} --timeout 29s"))?
+            .success()?;
+        project.expect_version(3)
     })
 }
 

@@ -129,7 +129,7 @@ fn private_image(lab: &Lab) -> Result<()> {
     check_wire(lab, capture, &[1, 2, 3])
 }
 
-/// A stack that lacks a secret or a login creates nothing, and one whose registry refuses keeps its digest.
+/// A stack that lacks a secret or a login creates nothing, and a deployed one uses its stored login.
 fn stack(lab: &Lab, registry: &Registry, pinned: &str) -> Result<()> {
     let node = lab.node(2);
     let file = lab.node(2).dir().join("stack.yml");
@@ -174,10 +174,53 @@ fn stack(lab: &Lab, registry: &Registry, pinned: &str) -> Result<()> {
         "shop_a",
     ])?;
     ensure!(
-        image.trim() == pinned && again.stderr.contains("keeps its digest"),
+        image.trim() == pinned && again.code == 0 && !again.stderr.contains("keeps its digest"),
         "{image} {again:?}"
     );
     node.shoal().ok(&["stack", "rm", "shop"]).map(drop)
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_scheduled_job_outlives_its_login_and_a_denied_tag_undoes_nothing() -> Result<()> {
+    let cluster = cluster(3, Driver::Embedded, |config| config.managers = Some(1))?;
+    cluster.form()?;
+    check(&cluster, scheduled_job(&cluster))
+}
+
+fn scheduled_job(lab: &Lab) -> Result<()> {
+    let registry = Registry::of_cluster(lab)?;
+    let shoal = |line: &str| registry.shoal(lab.node(1), MARKER, &Vec::from_iter(line.split(' ')));
+    let file = lab.node(1).dir().join("stack.yml");
+    let settings = "mode: replicated-job, labels: {shoal.schedule: '0 0 29 2 *'}, placement: {constraints: [node.role==worker]}";
+    fs::write(
+        &file,
+        format!(
+            "services: {{job: {{image: '{}', deploy: {{{settings}}}}}}}",
+            registry.image("1")
+        ),
+    )?;
+    let deploy = format!("stack deploy -c {} shop", file.display());
+
+    registry.push("1", 1)?;
+    shoal(&format!("{deploy} --with-registry-auth"))?.success()?;
+    let digest = registry.push("1", 2)?;
+    shoal(&deploy)?.success()?;
+
+    registry.refuse_password()?;
+    let denied = shoal(&deploy)?;
+    ensure!(
+        denied.code == 1 && denied.stderr.contains("the registry refuses"),
+        "{denied:?}"
+    );
+    shoal("stack rollback shop")?.success()?;
+
+    shoal("service run -d shop_job")?.success()?;
+    wait_until("the job runs its second image", WAIT, || {
+        let task = shoal("service ps --no-trunc --format {{.Image}}{{.CurrentState}} shop_job")?;
+        Ok(task.stdout.contains(&format!("{digest}Running")))
+    })
+    .map(drop)
 }
 
 /// Checks that each kind of failure is explained to the user.

@@ -65,7 +65,9 @@ impl Purpose<'_> {
             Self::Deploy(selected) if !selected.is_empty() => waits_for
                 .split(',')
                 .any(|name| selected.iter().any(|own| own == name)),
-            _ => true,
+            Self::Deploy(_) | Self::Rollback => true,
+            // A removal would end a migration halfway.
+            Self::Remove | Self::Look => false,
         }
     }
 }

@@ -141,7 +141,9 @@ fn stack(lab: &Lab, registry: &Registry, pinned: &str) -> Result<()> {
         &file,
         format!("services: {{a: {{{service}, secrets: [s]}}}}\nsecrets: {{s: {{external: true}}}}"),
     )?;
-    let refused = node.shoal().run(&deploy)?;
+    let refused = node
+        .shoal()
+        .run(&[&deploy[..], &["--resolve-image=never"]].concat())?;
     ensure!(
         refused.stderr.contains("secret not found: s") && refused.stdout.is_empty(),
         "{refused:?}"

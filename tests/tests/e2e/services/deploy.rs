@@ -195,7 +195,7 @@ fn life_cycle(lab: &Lab) -> Result<()> {
         "{planned}"
     );
 
-    // Programs that end are waited for until they have, and a failure is named.
+    // A program that fails undoes its release. One that ends well is waited for until it has.
     let once = |command: &str| {
         format!(
             "{{image: 'shoal/whoami:latest', command: {command}, deploy: {{restart_policy: {{condition: none}}, update_config: {{monitor: 1s}}}}}}"
@@ -210,12 +210,19 @@ fn life_cycle(lab: &Lab) -> Result<()> {
         ),
     )?;
     let ended = shoal.run(&["stack", "deploy", "-c", &file, "st"])?;
-    let expected = [
-        "st_good: verify: Service st_good converged",
-        "st_bad: a task has failed",
-    ];
+    let expected = ["Rolling back st_good, st_bad", "st_bad: a task has failed"];
     ensure!(
         ended.code == 1 && expected.iter().all(|line| ended.stderr.contains(line)),
+        "{ended:?}"
+    );
+
+    fs::write(
+        &path,
+        format!("services: {{good: {}}}", once("[work, '0']")),
+    )?;
+    let ended = shoal.run(&["stack", "deploy", "-c", &file, "st"])?;
+    ensure!(
+        ended.code == 0 && ended.stderr.contains("Service st_good converged"),
         "{ended:?}"
     );
 

@@ -28,15 +28,15 @@ const LOCK: &str = "app.deploy-lock";
 
 #[test]
 #[ignore = "needs root"]
-fn a_second_deployment_and_a_removal_wait_for_the_first() -> Result<()> {
+fn a_second_deployment_supersedes_the_first_and_a_removal_waits() -> Result<()> {
     with_first_migration(|app, mut first| {
         let mut second = app.deploy("2")?;
-        second.says("which is held by 'shoal stack deploy' of")?;
+        second.says("Superseding 'shoal stack deploy' of")?;
+        first.ends_with(1)?;
         let version = || app.lock("{{.Version.Index}}");
         let before = version()?;
         wait_until("the lock is renewed", WAIT, || Ok(version()? != before))?;
         app.finish_migration("1")?;
-        first.ends_with(0)?;
         app.logs("begin 1\nend 1\nbegin 2\n")?;
 
         app.finish_migration("2")?;
@@ -63,6 +63,17 @@ fn a_second_deployment_and_a_removal_wait_for_the_first() -> Result<()> {
 fn a_client_that_died_is_overtaken_but_its_migration_ends() -> Result<()> {
     with_first_migration(|app, mut first| {
         first.child.kill()?;
+        // Only the lock of a client that was not waiting has to expire.
+        let content = app.dir.path().join("compose.yml").display().to_string();
+        app.shoal.ok(&["config", "rm", LOCK])?;
+        app.shoal.ok(&[
+            "config",
+            "create",
+            "--label=shoal.stack.locked-by=dead",
+            LOCK,
+            &content,
+        ])?;
+
         let mut second = app.deploy("2")?;
         second.says("Taking over stack app")?;
         second.says("Waiting for app_migrate")?;

@@ -95,12 +95,14 @@ impl Reconciler<'_, '_> {
             return Phase::Pending; // it is updated once its node is back, or is no longer waited for
         }
         let Some(position) = head(slot) else {
-            return if self.is_finished(slot) || !self.is_stopping(slot) {
+            return if self.is_finished(slot) {
                 Phase::Settled
-            } else if self.node_takes_no_tasks(name) {
+            } else if !self.node_takes_no_tasks(name) {
+                Phase::Replacing // its next task is still to come
+            } else if self.is_stopping(slot) {
                 Phase::Pending
             } else {
-                Phase::Replacing
+                Phase::Settled
             };
         };
 

@@ -15,9 +15,9 @@ use crate::table::printable;
 /// Flags of `service rebalance`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_long_help = "A task moves if an eligible node has at least two fewer tasks of the service. One task is \
-                       replaced at a time, in the service's update order; the first failure ends the command. \
-                       Stateful tasks never move.\n\n\
+    after_long_help = "A task moves if an eligible node has at least two fewer tasks of the service, or one fewer \
+                       and two fewer of all services. One task is replaced at a time, in the service's update order; \
+                       the first failure ends the command. Stateful tasks never move.\n\n\
                        With the label shoal.rebalance=auto, a service is rebalanced automatically once a node has \
                        been healthy for five minutes."
 )]
@@ -27,7 +27,7 @@ pub(crate) struct RebalanceArgs {
     dry_run: bool,
     #[command(flatten)]
     wait: WaitArgs,
-    /// Service names or IDs [default: all with several replicas]
+    /// Service names or IDs [default: all replicated ones]
     #[arg(value_name = "SERVICE")]
     services: Vec<String>,
 }
@@ -35,12 +35,12 @@ pub(crate) struct RebalanceArgs {
 /// Rebalances the tasks of services, one service after the other.
 pub(crate) async fn run(client: &Client, args: RebalanceArgs) -> Result<(), CliError> {
     let names = if args.services.is_empty() {
-        with_several_replicas(client).await?
+        replicated(client).await?
     } else {
         args.services.clone()
     };
     if names.is_empty() {
-        eprintln!("no service has several replicas");
+        eprintln!("no service has replicas");
     }
 
     let access = if args.dry_run {
@@ -90,12 +90,12 @@ fn path_of(service: &str) -> String {
     format!("/shoal/services/{}/rebalance", escape(service))
 }
 
-async fn with_several_replicas(client: &Client) -> Result<Vec<String>, CliError> {
+async fn replicated(client: &Client) -> Result<Vec<String>, CliError> {
     let mut services: Vec<Service> = client.get("/services").await?;
     services.retain(|service| {
         matches!(
             service.spec.mode.kind(),
-            ModeKind::Replicated { replicas: 2.. }
+            ModeKind::Replicated { replicas: 1.. }
         )
     });
 

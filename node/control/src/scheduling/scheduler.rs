@@ -3,12 +3,13 @@
 //!
 //! Every decision is made from a snapshot of services, templates and nodes; the scheduler knows neither slots nor
 //! leases. Holders of other shards may place tasks at the same time from the same numbers, so a node checks its
-//! resources again before it accepts a task. Equal input gives equal choices: ties go to the lowest node ID.
+//! resources again before it accepts a task. Equal input gives equal choices: ties go by the IDs of service and node.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use shoal_protocol::spec::data_class::{DataClass, Observed};
 use shoal_protocol::spec::{
     Availability, Constraint, GenericResources, LogDriver, Mount, NodeSpec, Platform, PortConfig,
     PublishedPort, Reservations, SpreadKey, TaskTemplate, generic,
@@ -27,6 +28,8 @@ pub use generic_resources::{GenericUsage, conflict, difference};
 
 use spread::{Branches, Tree};
 
+const NANOS_PER_CORE: u64 = 1_000_000_000;
+
 /// The nodes of the cluster and the resources that tasks use on them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Cluster {
@@ -35,6 +38,8 @@ pub struct Cluster {
     /// Number of tasks of each service on each node. Kept apart from the nodes, so that a placement looks up its
     /// service once instead of once for each node.
     services: BTreeMap<ServiceId, BTreeMap<NodeId, u64>>,
+    /// The services whose tasks count as [`Usage::stateful_tasks`]. It has to be set before they are counted.
+    pub stateful: BTreeSet<ServiceId>,
 }
 
 /// A node as the scheduler sees it. The default is a ready, active worker without any resources.
@@ -130,6 +135,16 @@ impl Node {
         }
     }
 
+    /// Relates a number of tasks to the size of the node. One that reports no CPUs counts as one core.
+    pub fn per_1000_cores(&self, tasks: u64) -> u64 {
+        let nano_cpus = if self.nano_cpus == 0 {
+            NANOS_PER_CORE
+        } else {
+            self.nano_cpus
+        };
+        tasks.saturating_mul(1000 * NANOS_PER_CORE) / nano_cpus
+    }
+
     /// Returns whether the node is drained, so that its tasks have to leave it.
     pub fn is_drained(&self) -> bool {
         match self.availability {
@@ -181,6 +196,8 @@ pub struct Usage {
     pub memory_bytes: u64,
     /// Number of tasks of all services.
     pub tasks: u64,
+    /// Number of those that write to a mount.
+    pub stateful_tasks: u64,
     /// Host-mode ports with the number of tasks that claim each.
     pub host_ports: BTreeMap<PublishedPort, u64>,
     /// Generic resources that tasks were given.
@@ -192,7 +209,7 @@ impl Cluster {
     pub fn new(nodes: BTreeMap<NodeId, Node>) -> Self {
         Self {
             nodes,
-            services: BTreeMap::new(),
+            ..Self::default()
         }
     }
 
@@ -220,6 +237,7 @@ impl Cluster {
             .memory_bytes
             .saturating_add(resources.reservations.memory_bytes);
         usage.tasks += 1;
+        usage.stateful_tasks += u64::from(self.stateful.contains(&service));
         for port in resources.ports.iter().filter_map(PortConfig::host_port) {
             *usage.host_ports.entry(port).or_default() += 1;
         }
@@ -303,6 +321,9 @@ impl Cluster {
             .memory_bytes
             .saturating_sub(resources.reservations.memory_bytes);
         usage.tasks = usage.tasks.saturating_sub(1);
+        usage.stateful_tasks = usage
+            .stateful_tasks
+            .saturating_sub(self.stateful.contains(&service).into());
         for port in resources.ports.iter().filter_map(PortConfig::host_port) {
             decrement(&mut usage.host_ports, port);
         }
@@ -393,6 +414,8 @@ pub struct Request<'a> {
     pub needs_journald: bool,
     /// True if the task belongs to a job.
     pub is_job: bool,
+    /// True if the task writes to a mount, which may tie it to its node for good.
+    pub is_stateful: bool,
     /// Nodes that are chosen only if no other fits, because they recently rejected or failed tasks of the service.
     pub avoid: BTreeSet<NodeId>,
 }
@@ -422,6 +445,7 @@ impl<'a> Request<'a> {
             needs_terminal: template.container_spec.tty,
             needs_journald: template.logs_to_journal(),
             is_job: false,
+            is_stateful: is_stateful(template),
             avoid: BTreeSet::new(),
         }
     }
@@ -449,6 +473,11 @@ impl<'a> Request<'a> {
         };
         filter::refusal(self, id, node, cluster.task_count(self.service, id))
     }
+}
+
+/// See [`Request::is_stateful`].
+pub fn is_stateful(template: &TaskTemplate) -> bool {
+    DataClass::of(&template.container_spec, Observed::default()) != DataClass::Stateless
 }
 
 /// Returns whether a template uses a log or volume plugin, which the embedded driver lacks.

@@ -148,3 +148,28 @@ fn the_label_waits_five_minutes_for_a_node_and_longer_if_it_fails_again() {
         lose_second_worker(&mut sim);
     }
 }
+
+#[test]
+fn single_replicas_return_to_an_empty_node_and_then_stay() {
+    let mut sim = Sim::new(Options::new(1, 5));
+    for number in 1..=6 {
+        let mut spec = shoal_sim::spec(&format!("web{number}"), 1, 0);
+        spec["TaskTemplate"]["Placement"] = json!({"Constraints": ["node.role==worker"]});
+        spec["Labels"] = json!({"shoal.rebalance": "auto"});
+        sim.request(
+            0,
+            Write::CreateService {
+                id: ServiceId(number),
+                spec: spec.to_string(),
+                credentials: None,
+            },
+        );
+    }
+    sim.run_for(Duration::from_secs(25));
+    sim.crash_machine(4);
+    assert!(sim.run_until(Duration::from_secs(60), |sim| counts(sim) == [6, 0]));
+
+    sim.start(4);
+    assert!(sim.run_until(Duration::from_secs(900), |sim| counts(sim) == [3, 3]));
+    assert!(!sim.run_until(Duration::from_secs(60), |sim| counts(sim) != [3, 3]));
+}

@@ -24,7 +24,7 @@ use crate::membership::fitness;
 use crate::membership::view::Health;
 use crate::scheduling::orchestrator::{self, Plan, Stopped, Stored};
 use crate::scheduling::provisional::adoption;
-use crate::scheduling::scheduler::{Cluster, Node};
+use crate::scheduling::scheduler::{Cluster, Node, is_stateful};
 use crate::scheduling::updater;
 use crate::state::store::Store;
 
@@ -222,6 +222,10 @@ fn log_stops(plan: &Plan, store: &Store) {
 /// Returns the nodes as the scheduler sees them, with the resources that tasks use.
 pub(in crate::core) fn cluster(store: &Store, nodes: &Nodes) -> Cluster {
     let mut cluster = Cluster::new(scheduler_nodes(store, nodes));
+    let stateful = store
+        .services()
+        .filter(|(_, _, spec)| is_stateful(&spec.task_template));
+    cluster.stateful = stateful.map(|(id, ..)| id).collect();
 
     // Many tasks share a template, which is parsed only once.
     let mut templates: BTreeMap<(ServiceId, &TemplateRef), Reservations> = BTreeMap::new();

@@ -1,7 +1,8 @@
 //! Chooses the tasks to move, based on the number of tasks on each node.
 //!
 //! A task moves if the scheduler would place it on a node that has at least two fewer tasks of the service than its
-//! current node. Each such move lowers the sum of the squares of these numbers, so rebalancing terminates.
+//! current node, or one fewer and less to do overall. Each move lowers the sum of the squares of the first numbers, or
+//! keeps that and lowers the one of the totals, so rebalancing terminates.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,7 +11,9 @@ use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::data_class::Event;
 use shoal_protocol::spec::mount::MountKind;
 use shoal_protocol::spec::node_loss::NODE;
-use shoal_protocol::spec::{Availability, GenericResources, ModeKind, ServiceSpec};
+use shoal_protocol::spec::{
+    Availability, GenericResources, ModeKind, RestartCondition, ServiceSpec,
+};
 use shoal_protocol::value::{ServiceObject, SlotTask, TaskMove, UpdateState};
 use shoal_protocol::{NodeId, ServiceId, TaskState};
 
@@ -79,6 +82,9 @@ fn movable_replicas<'a>(
     let mounts = &spec.task_template.container_spec.mounts;
     if mounts.iter().any(|mount| mount.kind == MountKind::Volume) {
         return Err(Immovable::Stateful);
+    }
+    if wanted == 1 && spec.task_template.restart_policy.condition == RestartCondition::None {
+        return Ok(Replicas::new()); // a move would repeat its work
     }
     if spec.requested_node().is_some() {
         return Err(Immovable::RequestedNode);
@@ -169,7 +175,7 @@ fn next_move(
 
         match scheduler::place(request, cluster) {
             // `avoid` only ranks nodes last, so the scheduler may still have chosen one of them.
-            Ok(to) if may_get(to) && evens_out(&counts, from, to) => {
+            Ok(to) if may_get(to) && evens_out(&counts, from, to, cluster) => {
                 scheduler::assign(request, to, cluster);
                 replicas.get_mut(&from)?.pop();
                 return Some(TaskMove {
@@ -185,23 +191,30 @@ fn next_move(
     None
 }
 
-/// Returns whether `to` has at least two fewer tasks than `from`.
-fn evens_out(counts: &BTreeMap<NodeId, u64>, from: NodeId, to: NodeId) -> bool {
+/// Returns whether a move spreads the service better, or equally well and the cluster's tasks better. The task is among
+/// the `counts` of its service, but not in `cluster`.
+fn evens_out(counts: &BTreeMap<NodeId, u64>, from: NodeId, to: NodeId, cluster: &Cluster) -> bool {
     let on_source = counts.get(&from).copied().unwrap_or(0);
     let on_target = counts.get(&to).copied().unwrap_or(0);
-    on_target + 2 <= on_source
+    let (source, target) = (&cluster.nodes[&from], &cluster.nodes[&to]);
+
+    let relieves_source =
+        target.per_1000_cores(target.usage.tasks + 1) <= source.per_1000_cores(source.usage.tasks);
+    on_target + 2 <= on_source || (on_target < on_source && relieves_source)
 }
 
 /// Returns the fullest node in each group of the placement preferences, the fullest first. Paused nodes keep their
 /// tasks.
 fn sources(request: &Request<'_>, replicas: &Replicas<'_>, cluster: &Cluster) -> Vec<NodeId> {
-    // A node with a single task cannot have two more than another node.
     let mut nodes: Vec<NodeId> = replicas
         .iter()
-        .filter(|(_, tasks)| tasks.len() > 1)
+        .filter(|(_, tasks)| !tasks.is_empty())
         .map(|(node, _)| *node)
         .collect();
-    nodes.sort_by_key(|node| Reverse(replicas[node].len()));
+    nodes.sort_by_key(|id| {
+        let node = &cluster.nodes[id];
+        Reverse((replicas[id].len(), node.per_1000_cores(node.usage.tasks)))
+    });
 
     let mut groups = BTreeSet::new();
     nodes.retain(|id| {

@@ -1,8 +1,10 @@
 //! Reports to users what a rebalancing does or would do, and which services need one.
 
 use std::cell::LazyCell;
+use std::collections::BTreeSet;
 
 use shoal_protocol::docker_api::{PlannedMove, RebalanceStatus};
+use shoal_protocol::spec::Availability;
 use shoal_protocol::spec::rebalance::is_automatic;
 use shoal_protocol::value::{Rebalance, RebalanceState, TaskMove};
 use shoal_protocol::{NodeId, ServiceId};
@@ -17,6 +19,9 @@ const LISTED_MOVES_MAX: usize = 200;
 
 /// Upper bound on the services that `status` names for running on one node.
 const LISTED_SERVICES_MAX: usize = 20;
+
+/// The difference in tasks from which `status` calls two nodes uneven, if one also has twice the load of the other.
+const UNEVEN_TASKS_MIN: u64 = 10;
 
 /// Returns the state of a service's rebalancing or, if none is active, the moves that one would make.
 pub(crate) fn status(
@@ -60,8 +65,8 @@ fn describe_move(moving: &TaskMove, name: &str, store: &Store) -> PlannedMove {
     }
 }
 
-/// Reports services whose replicas share one node although others could run some, and services whose automatic
-/// rebalancing has stopped after a failure.
+/// Reports services whose replicas share one node although others could run some, services whose automatic
+/// rebalancing has stopped after a failure, and an uneven cluster.
 pub(crate) fn check(store: &Store, cluster: impl FnOnce() -> Cluster, findings: &mut Findings) {
     let mut cluster = LazyCell::new(cluster);
     let mut listed = 0;
@@ -89,6 +94,37 @@ pub(crate) fn check(store: &Store, cluster: impl FnOnce() -> Cluster, findings: 
             ));
         }
     }
+
+    if listed == 0 && store.all_slots().nth(UNEVEN_TASKS_MIN as usize).is_some() {
+        findings.notes.extend(uneven_note(store, &mut cluster));
+    }
+}
+
+/// Describes a cluster in which one node has far more tasks than another, if a rebalancing would change that.
+fn uneven_note(store: &Store, cluster: &mut Cluster) -> Option<String> {
+    let active = cluster
+        .nodes
+        .iter()
+        .filter(|(_, node)| node.ready && node.availability == Availability::Active);
+    let loads =
+        active.map(|(id, node)| (node.per_1000_cores(node.usage.tasks), node.usage.tasks, *id));
+    let (least, few, emptiest) = loads.clone().min()?;
+    let (most, many, fullest) = loads.max()?;
+    if most < least.saturating_mul(2) || many < few + UNEVEN_TASKS_MIN {
+        return None;
+    }
+
+    let services: BTreeSet<ServiceId> = store
+        .slots_on(fullest)
+        .map(|(service, ..)| service)
+        .collect();
+    let would_move = services.into_iter().any(|id| {
+        moves::plan(id, store, cluster, |_| true, 1).is_ok_and(|moves| !moves.is_empty())
+    });
+    would_move.then(|| format!(
+        "node {} runs {many} tasks, and {} only {few}; run 'shoal service rebalance' to spread them",
+        store.hostname_or_id(fullest), store.hostname_or_id(emptiest)
+    ))
 }
 
 /// Returns the node that has all placed tasks of a service, if there are at least two of them.

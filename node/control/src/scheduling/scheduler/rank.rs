@@ -1,13 +1,14 @@
 //! Ranks the nodes that may get a task.
 //!
 //! The better node is, in this order: neither suspect nor unfit, and without recent failures of the service; in the
-//! emptier group of each placement preference; with fewer of the service's tasks; emptier.
+//! emptier group of each placement preference; with fewer of the service's tasks; for a stateful task, with fewer
+//! stateful ones; emptier.
 
 use std::cmp::Reverse;
 
 use shoal_protocol::NodeId;
 
-use super::{Node, Request};
+use super::{NANOS_PER_CORE, Node, Request};
 
 /// The rank of a node; the node with the lowest rank is chosen.
 ///
@@ -20,26 +21,26 @@ pub(super) struct Rank {
     pub(super) suspect: bool,
     pub(super) avoided: bool,
     pub(super) service_tasks: u64,
+    stateful_per_1000_cores: u64,
     reserved_tenths: u16,
     tasks_per_1000_cores: u64,
     reserved_thousandths: u16,
     /// Free CPU in thousandths of a core, then free memory in MiB.
     free: Reverse<(u32, u32)>,
+    /// Orders equal nodes differently for each service, so that equal stacks do not get equal placements.
+    lot: u64,
     pub(super) id: NodeId,
 }
-
-const NANOS_PER_CORE: u64 = 1_000_000_000;
 
 /// Returns the rank of a node that already has `service_tasks` tasks of the service.
 pub(super) fn rank(request: &Request<'_>, id: NodeId, node: &Node, service_tasks: u64) -> Rank {
     let usage = &node.usage;
     let reserved = thousandths(usage.nano_cpus, node.nano_cpus)
         .max(thousandths(usage.memory_bytes, node.memory_bytes));
-    // A node that reports no CPUs counts as one core, which avoids a division by zero below.
-    let nano_cpus = if node.nano_cpus == 0 {
-        NANOS_PER_CORE
+    let stateful_tasks = if request.is_stateful {
+        usage.stateful_tasks
     } else {
-        node.nano_cpus
+        0
     };
     let leaving = request.leaving.get(&id).copied().unwrap_or(0);
 
@@ -47,13 +48,16 @@ pub(super) fn rank(request: &Request<'_>, id: NodeId, node: &Node, service_tasks
         suspect: node.suspect || node.unfit.is_some() || node.is_last_resort,
         avoided: request.avoid.contains(&id),
         service_tasks: service_tasks.saturating_sub(leaving),
+        stateful_per_1000_cores: node.per_1000_cores(stateful_tasks),
         reserved_tenths: reserved / 100,
-        tasks_per_1000_cores: usage.tasks.saturating_mul(1000 * NANOS_PER_CORE) / nano_cpus,
+        tasks_per_1000_cores: node.per_1000_cores(usage.tasks),
         reserved_thousandths: reserved,
         free: Reverse((
             remaining(usage.nano_cpus, node.nano_cpus, NANOS_PER_CORE / 1000),
             remaining(usage.memory_bytes, node.memory_bytes, 1 << 20),
         )),
+        // IDs are random, so their product is too.
+        lot: ((request.service.0 >> 64) as u64).wrapping_mul((id.0 >> 64) as u64),
         id,
     }
 }

@@ -662,3 +662,34 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn equal_stacks_spread_their_databases_and_each_of_their_other_services() {
+    let random = |number: u128| number.wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835);
+    let mut cluster = Cluster::new(
+        [11, 257, 4099]
+            .map(|number| (NodeId(random(number)), node("n")))
+            .into(),
+    );
+    let template = template(&[]);
+
+    let mut placed: BTreeMap<(u128, NodeId), u32> = BTreeMap::new();
+    for number in 0..150 {
+        let mut request = Request::new(ServiceId(random(number * number)), &template, &[]);
+        request.is_stateful = number % 3 == 0;
+        if request.is_stateful {
+            cluster.stateful.insert(request.service);
+        }
+
+        let node = place(&request, &cluster).unwrap();
+        assign(&request, node, &mut cluster);
+        *placed.entry((number % 3, node)).or_default() += 1;
+    }
+
+    for ((kind, _), count) in placed {
+        assert!(
+            count <= if kind == 0 { 17 } else { 25 },
+            "{count} of kind {kind}"
+        );
+    }
+}

@@ -34,7 +34,7 @@ pub use cluster::{ClusterObject, FORMER_ROOTS_MAX};
 pub(crate) use node_status::EMBEDDED;
 pub use node_status::{
     FAILING_TASKS_MAX, NodeStatus, RANGES_MAX, STRAYS_MAX, Unfitness, UnfitnessKind, VERDICTS_MAX,
-    VOLUMES_MAX, Verdict,
+    VOLUME_LIST_BYTES, Verdict, volume_list_bytes,
 };
 pub use provisional::{
     PROVISIONAL_PER_SLOT_MAX, PROVISIONAL_TASKS_MAX, ProvisionalTask, ProvisionalTasks,

@@ -16,6 +16,9 @@ pub const VOLUME_TAG: u8 = 4;
 /// Upper bound on the volumes of a cluster that have a standby. A report on each fits into a node's status.
 pub const STANDBY_VOLUMES_MAX: usize = 256;
 
+/// Upper bound on the volumes whose identity or copy a node reports. Further ones get no record.
+pub const REPORTS_MAX: usize = STANDBY_VOLUMES_MAX * 3 / 2;
+
 /// Upper bound on [`VolumeReport::error`] in bytes.
 pub const ERROR_BYTES_MAX: usize = 400;
 

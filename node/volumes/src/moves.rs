@@ -33,7 +33,7 @@ pub use shoal_images::archive::TarStream;
 use shoal_protocol::NodeId;
 use shoal_protocol::docker_api::{MoveProgress, MoveStage};
 use shoal_protocol::spec::image_volumes::Owner;
-use shoal_protocol::value::VOLUMES_MAX;
+use shoal_protocol::value::{VOLUME_LIST_BYTES, volume_list_bytes};
 use shoal_protocol::volume::Identity;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -70,6 +70,9 @@ const DIRECTORY: &str = "moves";
 /// Maximum time between two listings of the node's volumes. Containers and operators create volumes without notifying
 /// this module.
 pub(crate) const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The length of the list of volumes beyond which anonymous ones are left out.
+const ANONYMOUS_REPORTED_MAX: usize = 512;
 
 /// The other node in the record of a volume that is restored from an archive, or copied for a backup.
 const NO_PEER: NodeId = NodeId(0);
@@ -468,18 +471,22 @@ impl Moves {
 
         // A volume with mount options has its files on a server, so it does not tie its tasks to a node.
         volumes.retain(|volume| volume.settings.options.is_empty());
-        // If there are too many to report, anonymous ones are left out.
+        // No later task looks for an anonymous volume, so those must not fill the list.
         volumes.sort_by_key(|volume| volume.settings.labels.contains_key(LABEL_ANONYMOUS));
-        let present = volumes.into_iter().map(|volume| {
-            let destination = leaving.get(volume.name.as_str()).copied();
-            (volume.name, destination)
-        });
+        let named =
+            volumes.partition_point(|volume| !volume.settings.labels.contains_key(LABEL_ANONYMOUS));
+        volumes.truncate(named.max(ANONYMOUS_REPORTED_MAX));
 
-        present
-            .chain(handed_over)
-            .chain(departed)
-            .take(VOLUMES_MAX)
-            .collect()
+        let mut reported: ReportedVolumes = handed_over.chain(departed).collect();
+        let mut bytes = volume_list_bytes(reported.keys());
+        for volume in volumes {
+            if bytes < VOLUME_LIST_BYTES && !reported.contains_key(&volume.name) {
+                bytes += volume_list_bytes([&volume.name]);
+                let destination = leaving.get(volume.name.as_str()).copied();
+                reported.insert(volume.name, destination);
+            }
+        }
+        reported
     }
 
     /// Ends the moves between this node and nodes that were removed from the cluster. Volumes that were handed over to

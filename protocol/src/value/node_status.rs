@@ -47,7 +47,7 @@ pub struct NodeStatus {
     pub granted: RoleGrant,
     /// Generic resources that the node offers.
     pub generic: GenericResources,
-    /// Named volumes of the node, at most [`VOLUMES_MAX`], because tasks are placed where their volumes are. The value
+    /// Named volumes of the node, up to [`VOLUME_LIST_BYTES`], as tasks are placed where their volumes are. The value
     /// is the node that a volume is being moved to, this node itself while the volume is copied for a backup, and
     /// `None` if nothing waits for its tasks to exit.
     pub volumes: BTreeMap<String, Option<NodeId>>,
@@ -138,9 +138,20 @@ pub const STRAYS_MAX: usize = 8;
 /// Upper bound on the ranges of addresses that a node reports. Further ones are left out.
 pub const RANGES_MAX: usize = 64;
 
-/// Upper bound on the volumes that a node reports, the first by name. This many fit into a record even with the
-/// longest names.
-pub const VOLUMES_MAX: usize = 512;
+/// The size from which a node adds no volume to its status. That is several thousand with ordinary names, and 512 with
+/// the longest.
+pub const VOLUME_LIST_BYTES: usize = 512 * (255 + VOLUME_ENTRY_BYTES);
+
+/// The bytes of a volume in a status beyond those of its name.
+const VOLUME_ENTRY_BYTES: usize = 4;
+
+/// Returns the size of a list of volumes. From [`VOLUME_LIST_BYTES`] on, its node may have further ones.
+pub fn volume_list_bytes<'a>(names: impl IntoIterator<Item = &'a String>) -> usize {
+    names
+        .into_iter()
+        .map(|name| name.len() + VOLUME_ENTRY_BYTES)
+        .sum()
+}
 
 /// Start of [`NodeStatus::engine`] on nodes where shoal itself runs the containers.
 pub(crate) const EMBEDDED: &str = "embedded";

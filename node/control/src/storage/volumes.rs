@@ -36,6 +36,7 @@ use self::group::Group;
 use crate::state::store::Store;
 use crate::storage::data::holders;
 
+mod capacity;
 pub mod choice;
 pub mod fence;
 mod group;

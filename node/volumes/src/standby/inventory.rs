@@ -11,17 +11,14 @@ use shoal_protocol::NodeId;
 use shoal_protocol::spec::image_volumes::keeper;
 use shoal_protocol::spec::mount::COPY_SUFFIX;
 use shoal_protocol::volume::{
-    ERROR_BYTES_MAX, STANDBY_VOLUMES_MAX, StandbyCopy, VolumeCheck, VolumeChecks, VolumeReport,
-    VolumeReports,
+    ERROR_BYTES_MAX, REPORTS_MAX, STANDBY_VOLUMES_MAX, StandbyCopy, VolumeCheck, VolumeChecks,
+    VolumeReport, VolumeReports,
 };
 
 use super::{Findings, Standby, journal, promotion};
 use crate::error::VolumeError;
 use crate::marker::{self, original_of};
 use crate::{blocking, contents, space};
-
-/// Maximum number of volumes whose identity or copy a node reports.
-const REPORTS_MAX: usize = STANDBY_VOLUMES_MAX * 3 / 2;
 
 /// Maximum length of a reason in a [`VolumeCheck`], in bytes.
 const REASON_BYTES_MAX: usize = 240;

@@ -30,6 +30,7 @@ const PROMOTION_SHOWN: Duration = Duration::from_secs(24 * 60 * 60);
 pub fn check(facts: Facts<'_>, now: WallTime, findings: &mut Findings) -> Vec<StandbyStatus> {
     let store = facts.store;
     check_volumes_without_standby(facts, findings);
+    super::capacity::check(store, findings);
 
     let mut all: Vec<StandbyStatus> = Vec::new();
     for group in Group::promoted_together(store) {

@@ -14,7 +14,7 @@ use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::Mount;
 use shoal_protocol::spec::data_class::DataClass;
 use shoal_protocol::spec::templates::{TaskContext, volume_names};
-use shoal_protocol::value::{Slot, SlotTask};
+use shoal_protocol::value::{Slot, SlotTask, VOLUME_LIST_BYTES, volume_list_bytes};
 
 use super::Reconciler;
 use crate::scheduling::orchestrator::{occupies, task_context, template_of};
@@ -101,6 +101,9 @@ impl Reconciler<'_, '_> {
             return self.follow_move(to, moves_all).map(Some);
         }
         self.check_home(name, slot, &volumes.holders)?;
+        if volumes.by_node.is_empty() && slot.home.is_none() {
+            self.check_volume_lists()?;
+        }
 
         let last = self.last_data_node(name, slot, &volumes)?;
         if let Some(last) = last {
@@ -110,6 +113,22 @@ impl Reconciler<'_, '_> {
             }
         }
         self.fallback_holder(last, &volumes.holders)
+    }
+
+    /// Fails if a volume that no node reports may exist all the same, because a node's list is full.
+    fn check_volume_lists(&self) -> Result<(), String> {
+        let mounts = &self.desired.spec.task_template.container_spec.mounts;
+        if !mounts.iter().any(Mount::is_local_volume) || self.is_data_disposable() {
+            return Ok(());
+        }
+
+        let mut nodes = self.cluster.nodes.values();
+        match nodes.find(|node| volume_list_bytes(node.volumes.keys()) >= VOLUME_LIST_BYTES) {
+            Some(Node { hostname, .. }) => Err(format!(
+                "node {hostname} has too many volumes to list, and may have this task's data; remove unused ones there"
+            )),
+            None => Ok(()),
+        }
     }
 
     /// Returns the node to which a task's volumes are being moved, or the reason why the task cannot start there yet.

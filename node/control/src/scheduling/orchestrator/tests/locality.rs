@@ -635,3 +635,19 @@ proptest! {
         world.settle_and_check_volumes(&[], NodeId(0));
     }
 }
+
+#[test]
+fn a_volume_counts_as_new_only_while_all_nodes_list_all_of_theirs() {
+    for (count, want) in [(4000, 1), (12_000, 0)] {
+        let mut world = World::new(3, &with_volume(1, "a", "db", ""));
+        let names = Vec::from_iter((0..count).map(|number| format!("preview{number}_db")));
+        world.set_volumes(2, &Vec::from_iter(names.iter().map(String::as_str)));
+        world.settle();
+
+        assert_eq!(world.nodes_used().len(), want);
+        assert_eq!(
+            world.current()[0].1.note.contains("too many volumes"),
+            want == 0
+        );
+    }
+}

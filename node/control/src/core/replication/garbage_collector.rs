@@ -128,8 +128,9 @@ impl GarbageCollector {
             }
         }
 
+        self.tombstones.track(owned.into_iter());
         for node in others {
-            let asked = self.tombstones.unconfirmed_by(node, owned.iter().copied());
+            let asked = self.tombstones.unconfirmed_by(node);
             if !asked.is_empty() && nodes.is_connected(node) {
                 outbox.send_bulk(node, PeerMessage::Tombstones { asked });
             }

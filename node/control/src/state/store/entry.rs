@@ -9,7 +9,7 @@ use shoal_protocol::NodeId;
 use shoal_protocol::object::{Object, ObjectHead};
 use shoal_protocol::record::{Key, Record, Stamp};
 use shoal_protocol::spec::{NodeSpec, ServiceSpec};
-use shoal_protocol::value::{NodeObject, ServiceObject, Slot, Value, ValueError};
+use shoal_protocol::value::{ClusterObject, NodeObject, ServiceObject, Slot, Value, ValueError};
 
 const INVALID_SPEC: ValueError = ValueError::Invalid("spec is not valid JSON of its type");
 
@@ -158,6 +158,8 @@ pub(super) enum Decoded {
 /// A decoded value, including the JSON in it. Slots are not boxed, as there are many of them.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Content {
+    /// The cluster's record and [`ClusterObject::waits_for_data`], which is needed for each volume.
+    Cluster(Box<ClusterObject>, bool),
     /// A node and its spec.
     Node(Box<(NodeObject, NodeSpec)>),
     /// A service and its spec.
@@ -184,8 +186,11 @@ impl Content {
             }
             Value::Slot(slot) => Self::Slot(slot),
             Value::Object(Object { head, data }) => Self::Object(Box::new(head), data.len()),
-            value @ (Value::Cluster(_)
-            | Value::Voters(_)
+            Value::Cluster(cluster) => {
+                let waits_for_data = cluster.waits_for_data();
+                Self::Cluster(Box::new(cluster), waits_for_data)
+            }
+            value @ (Value::Voters(_)
             | Value::Claim(_)
             | Value::Progress(_)
             | Value::Requests(_)

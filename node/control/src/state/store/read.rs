@@ -115,12 +115,22 @@ impl Store {
 
     /// Returns the settings of the cluster.
     pub fn cluster(&self) -> Option<&ClusterObject> {
-        plain!(self.entries.get(&Key::Cluster)?, Cluster)
+        self.cluster_entry().map(|(cluster, _)| cluster)
+    }
+
+    fn cluster_entry(&self) -> Option<(&ClusterObject, bool)> {
+        if let Content::Cluster(cluster, waits_for_data) =
+            content(self.entries.get(&Key::Cluster)?)?
+        {
+            Some((cluster, *waits_for_data))
+        } else {
+            None
+        }
     }
 
     /// Returns whether stateful tasks on a lost node wait for it. They do while the cluster's settings are unknown.
     pub fn waits_for_data(&self) -> bool {
-        self.cluster().is_none_or(ClusterObject::waits_for_data)
+        self.cluster_entry().is_none_or(|(_, waits)| waits)
     }
 
     /// Returns false if an operator has turned provisional tasks off. A cluster from before 0.4 has no such setting.

@@ -39,12 +39,8 @@ impl Tombstones {
         Self::default()
     }
 
-    /// Updates the tracked tombstones to the current ones, and returns those that `node` has not confirmed yet.
-    pub fn unconfirmed_by(
-        &mut self,
-        node: NodeId,
-        tombstones: impl Iterator<Item = (Key, Stamp)>,
-    ) -> Vec<(Key, Stamp)> {
+    /// Updates the tracked tombstones to the current ones.
+    pub fn track(&mut self, tombstones: impl Iterator<Item = (Key, Stamp)>) {
         let current: BTreeMap<Key, Stamp> = tombstones.take(TOMBSTONES_ASKED_MAX).collect();
         // A key with another stamp was written and removed again, so its earlier confirmations do not count.
         self.asked
@@ -54,7 +50,10 @@ impl Tombstones {
                 .entry(*key)
                 .or_insert_with(|| (*stamp, BTreeSet::new()));
         }
+    }
 
+    /// Returns the tracked tombstones that `node` has not confirmed yet.
+    pub fn unconfirmed_by(&self, node: NodeId) -> Vec<(Key, Stamp)> {
         self.asked
             .iter()
             .filter(|(_, (_, confirmed))| !confirmed.contains(&node))
@@ -102,25 +101,28 @@ mod tests {
         let [a, b] = [NodeId(1), NodeId(2)];
         let listed = BTreeSet::from([a, b]);
         let mut tracker = Tombstones::new();
+        tracker.track([(key, old)].into_iter());
+        assert_eq!(tracker.unconfirmed_by(a), [(key, old)]);
         assert_eq!(
-            tracker.unconfirmed_by(a, [(key, old)].into_iter()),
-            [(key, old)]
+            tracker.ready(&BTreeSet::new()),
+            [key],
+            "a single node asks nobody"
         );
         tracker.confirmed(a, &[(key, old)]);
-        assert_eq!(tracker.unconfirmed_by(a, [(key, old)].into_iter()), []);
+        tracker.track([(key, old)].into_iter());
+        assert_eq!(tracker.unconfirmed_by(a), []);
         assert_eq!(tracker.ready(&listed), []);
         // The key was written and removed again, so a confirmation of the old tombstone does not count for the new one.
-        assert_eq!(
-            tracker.unconfirmed_by(b, [(key, new)].into_iter()),
-            [(key, new)]
-        );
+        tracker.track([(key, new)].into_iter());
+        assert_eq!(tracker.unconfirmed_by(b), [(key, new)]);
         tracker.confirmed(b, &[(key, old)]);
         tracker.confirmed(b, &[(key, new)]);
         assert_eq!(tracker.ready(&listed), []);
         tracker.confirmed(a, &[(key, new)]);
         assert_eq!(tracker.ready(&listed), [key]);
         assert_eq!(tracker.ready(&BTreeSet::from([a, b, NodeId(3)])), []);
-        assert_eq!(tracker.unconfirmed_by(b, std::iter::empty()), []);
+        tracker.track(std::iter::empty());
+        assert_eq!(tracker.unconfirmed_by(b), []);
         assert_eq!(tracker.ready(&listed), []);
     }
 }

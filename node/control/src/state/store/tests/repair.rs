@@ -229,7 +229,8 @@ fn a_collected_tombstone_does_not_resurrect() {
     let mut tracker = Tombstones::new();
     for (node, store) in stores.iter().enumerate() {
         assert_eq!(tracker.ready(&listed), []);
-        let asked = tracker.unconfirmed_by(NodeId(node as u128), stores[0].tombstones());
+        tracker.track(stores[0].tombstones());
+        let asked = tracker.unconfirmed_by(NodeId(node as u128));
         tracker.confirmed(NodeId(node as u128), &store.confirm(&asked));
     }
     assert_eq!(tracker.ready(&listed), [key]);

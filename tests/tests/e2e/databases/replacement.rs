@@ -78,8 +78,7 @@ fn restore(lab: &Lab) -> Result<()> {
     )?
     .success()?;
     laptop.expect("db", "cat /data/a /data/b", "first\nfirst")?;
-    let kept =
-        "shoal volume backup --live $(shoal volume ls -q -f name=aside) | tar -xO --wildcards '*a'";
+    let kept = "shoal volume backup --live app_db.aside-1 | tar -xO --wildcards '*a'";
     ensure!(script(&laptop, kept)?.success()? == "second\n");
     wait_until("the standby follows", WAIT, || {
         let copied = script(

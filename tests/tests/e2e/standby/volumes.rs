@@ -12,11 +12,11 @@ use shoal_tests::wait::wait_until;
 use crate::services::deploy::laptop::Laptop;
 use crate::{START_WAIT, WAIT, check, formed, load_busybox};
 
-/// Gives a node a disk for volumes on which about 40 MiB fit beside the reserve.
-fn give_small_disk(node: Node<'_>) -> Result<()> {
+/// Gives a node a disk of this size for its volumes. Of 300 MiB, about 40 are left beside the reserve.
+pub(super) fn limit_disk(node: Node<'_>, size: &str) -> Result<()> {
     node.stop()?;
     let mut mount = Command::new("mount");
-    mount.args(["-t", "tmpfs", "-o", "size=300m", "tmpfs"]);
+    mount.args(["-t", "tmpfs", "-o", &format!("size={size}"), "tmpfs"]);
     mount.arg(node.data_dir().join("volumes"));
     run(mount, WAIT)?.success()?;
     node.start_and_wait(START_WAIT).map(drop)
@@ -43,7 +43,7 @@ fn wait_for_copy(lab: &Lab, volume: &str, node: &str) -> Result<()> {
 
 /// Returns a cluster's project whose volumes are on n2, and whose first standby is n3, which has a small disk.
 fn prepare(lab: &Lab) -> Result<Laptop> {
-    give_small_disk(lab.node(3))?;
+    limit_disk(lab.node(3), "300m")?;
     let laptop = Laptop::new(lab, &load_busybox(lab)?)?;
     for volume in ["app_db", "app_uploads"] {
         laptop

@@ -181,7 +181,13 @@ fn add(
         let is_related = chosen != name || generation_on(store, node, record).is_some();
         // A related volume becomes a later generation, which sets the former volume aside and overwrites its copy. That
         // is safe only while the primary is up and has the volume: otherwise the copy may be all that is left of it.
-        if is_related && facts.is_up(record.primary) && is_on_primary(store, record) {
+        // Files that replace the data in place, as in a restore, are other data: the copy must not take over from them.
+        let is_replacement = chosen != name && node == record.primary;
+        if is_related
+            && !is_replacement
+            && facts.is_up(record.primary)
+            && is_on_primary(store, record)
+        {
             to.identity = after_all_generations(store, record);
         }
     }

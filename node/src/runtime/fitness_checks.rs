@@ -9,6 +9,7 @@ use std::sync::mpsc::{Receiver, TryRecvError, sync_channel};
 use std::sync::{Arc, Weak};
 use std::thread;
 
+use rustix::io::Errno;
 use shoal_containers::driver::Driver;
 use shoal_control::core::Event;
 use shoal_control::membership::fitness::CHECK_INTERVAL;
@@ -148,6 +149,7 @@ impl DiskCheck {
         let (kind, problem) = match take_result(&mut self.write) {
             None => (UnfitnessKind::DiskFailed, "does not respond".to_owned()),
             Some(Ok(())) => return None,
+            Some(Err(error)) if is_of_process(&error) => return None,
             Some(Err(error)) => match error.kind() {
                 // There is no volume yet, or this daemon cannot access the engine's directory.
                 io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied => return None,
@@ -161,6 +163,14 @@ impl DiskCheck {
         let detail = format!("its disk with {} {problem}", self.directory.display());
         Some(unfitness(kind, self.has_volumes, &detail))
     }
+}
+
+/// Returns true if descriptors or memory have run out, which says nothing about the disk.
+fn is_of_process(error: &io::Error) -> bool {
+    matches!(
+        Errno::from_io_error(error),
+        Some(Errno::MFILE | Errno::NFILE | Errno::NOMEM)
+    )
 }
 
 /// Returns the result of a check that has finished, and clears that check.

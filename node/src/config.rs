@@ -327,6 +327,11 @@ pub struct Config {
         value_parser = clap::value_parser!(u64).range(1..=86_400))]
     pub drain_timeout: u64,
 
+    /// Time for which routes are still served after a machine that shuts down has withdrawn from load balancers and DNS
+    #[arg(long, env = "SHOALD_SHUTDOWN_DELAY", value_name = "SECONDS", default_value_t = 10,
+        value_parser = clap::value_parser!(u64).range(0..=600))]
+    pub shutdown_delay: u64,
+
     /// Time after which another manager replaces a voter that does not respond
     #[arg(long, env = "SHOALD_VOTER_TIMEOUT", value_name = "SECONDS", default_value_t = 30,
         value_parser = clap::value_parser!(u64).range(5..=86_400))]

@@ -44,11 +44,12 @@ pub(super) async fn are_containers_ending() -> bool {
         .any(|word| matches!(word, "stop" | "restart"))
 }
 
-/// Reports the shutdown to the cluster, and waits until the stateless tasks have left this node.
-pub(super) async fn run(event_loop: &LoopHandle, events: &mpsc::Sender<Event>) {
+/// Reports the shutdown to the cluster, and waits until the stateless tasks have left this node. Takes at least
+/// `delay`, in which visitors find their way to other nodes.
+pub(super) async fn run(event_loop: &LoopHandle, events: &mpsc::Sender<Event>, delay: Duration) {
     tracing::info!("the machine is shutting down; handing stateless tasks over to other nodes");
     // Otherwise systemd's own timeout could kill the daemon during the handover.
-    let limit = (2 * HANDOVER_TIMEOUT).as_micros();
+    let limit = (2 * HANDOVER_TIMEOUT + delay).as_micros();
     let _ = shoal_network::systemd::notify(&format!("EXTEND_TIMEOUT_USEC={limit}"));
     if events.send(Event::ShuttingDown).await.is_err() {
         return;
@@ -62,7 +63,8 @@ pub(super) async fn run(event_loop: &LoopHandle, events: &mpsc::Sender<Event>) {
             }
         }
     };
-    match timeout(HANDOVER_TIMEOUT, handover).await {
+    let (handed_over, ()) = tokio::join!(timeout(HANDOVER_TIMEOUT, handover), sleep(delay));
+    match handed_over {
         Ok(()) => tracing::info!("no task is left to hand over"),
         Err(_) => tracing::warn!("failed to hand all tasks over within {HANDOVER_TIMEOUT:?}"),
     }

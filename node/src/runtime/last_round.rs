@@ -20,6 +20,7 @@ use tokio::time::timeout;
 use super::command::LoopHandle;
 use super::handover;
 use super::member::Member;
+use crate::config::Config;
 
 /// Timeout for the final cycles if only the daemon exits, as it usually restarts soon.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(10);
@@ -29,11 +30,19 @@ const WRITERS_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2 * 60);
 
 /// Starts the handover and the final cycles, which both need the event loop.
-pub(super) fn spawn(member: &Member, event_loop: LoopHandle, data_dir: &Path) -> JoinHandle<()> {
+pub(super) fn spawn(member: &Member, event_loop: LoopHandle, config: &Config) -> JoinHandle<()> {
     let shells = member.shells();
     let agent = member.agent.clone();
     let ingress = member.ingress.clone();
-    let data_dir = data_dir.to_owned();
+    let data_dir = config.data_dir.clone();
+
+    let has_visitors = !ingress.http_tables().borrow().ports.is_empty();
+    let has_peers = member.control().store().listed().nth(1).is_some();
+    let delay = Duration::from_secs(if has_visitors && has_peers {
+        config.shutdown_delay
+    } else {
+        0
+    });
 
     let standby = shells.standby.as_ref();
     let mut copied = standby
@@ -46,7 +55,7 @@ pub(super) fn spawn(member: &Member, event_loop: LoopHandle, data_dir: &Path) ->
         let is_machine_stopping = handover::are_containers_ending().await;
         if is_machine_stopping {
             ingress.announce_shutdown();
-            handover::run(&event_loop, &shells.events).await;
+            handover::run(&event_loop, &shells.events, delay).await;
         }
 
         let Some(standby) = shells.standby else {

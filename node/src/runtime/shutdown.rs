@@ -85,9 +85,8 @@ impl Daemon {
     pub(super) fn start_last_round(&mut self) -> bool {
         self.is_shutting_down = true;
         let member = self.member.as_ref();
-        self.last_round = member.map(|member| {
-            super::last_round::spawn(member, self.event_loop.clone(), &self.config.data_dir)
-        });
+        self.last_round = member
+            .map(|member| super::last_round::spawn(member, self.event_loop.clone(), &self.config));
         self.last_round.is_some()
     }
 

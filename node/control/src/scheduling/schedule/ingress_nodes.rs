@@ -9,12 +9,14 @@ use std::time::Duration;
 
 use shoal_protocol::http::{HTTP_PORT, HTTPS_PORT};
 use shoal_protocol::spec::schedule::ON;
+use shoal_protocol::value::UnfitnessKind;
 use shoal_protocol::write::Write;
 use shoal_protocol::{Level, NodeId, ServiceId, Time};
 use tracing::info;
 
 use super::is_suspended;
 use crate::limits::backoff;
+use crate::membership::fitness;
 use crate::membership::view::Health;
 use crate::network::http::addresses;
 use crate::state::store::Store;
@@ -38,6 +40,8 @@ pub(crate) struct Trigger {
 /// An address that several nodes share has the highest of their states.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum State {
+    /// Its machine has announced its shutdown, so there is nothing to wait for.
+    Withdrawn,
     Down,
     Uncertain,
     Up,
@@ -114,7 +118,7 @@ impl Trigger {
             } else {
                 state == State::Up
             };
-            if is_in {
+            if is_in && state != State::Withdrawn {
                 next.push(*address);
             }
         }
@@ -144,7 +148,10 @@ fn states(store: &Store, health: impl Fn(NodeId) -> Health) -> BTreeMap<IpAddr, 
             status.port_errors.contains_key(&HTTP_PORT)
                 || status.port_errors.contains_key(&HTTPS_PORT)
         });
+        let is_leaving = fitness::unfitness(store, node)
+            .is_some_and(|unfitness| unfitness.kind == UnfitnessKind::ShuttingDown);
         let state = match health(node) {
+            _ if is_leaving => State::Withdrawn,
             Health::Alive if lacks_port => State::Down,
             Health::Alive => State::Up,
             Health::Failed | Health::Left => State::Down,
@@ -162,7 +169,7 @@ fn states(store: &Store, health: impl Fn(NodeId) -> Health) -> BTreeMap<IpAddr, 
 
 #[cfg(test)]
 mod tests {
-    use super::State::{Down, Uncertain, Up};
+    use super::State::{Down, Uncertain, Up, Withdrawn};
     use super::*;
 
     #[test]
@@ -181,6 +188,7 @@ mod tests {
             ("the other leaves", 36, [Up, Down, Down], &[1, 2]),
             ("it is back", 37, [Up, Up, Up], &[1, 2]),
             ("and stays", 42, [Up, Up, Up], &[1, 2, 3]),
+            ("one shuts down", 43, [Withdrawn, Up, Up], &[2, 3]),
         ] {
             let now = Time(0) + Duration::from_secs(second);
             trigger.observe((1..=3).map(address).zip(states).collect(), now);

@@ -222,4 +222,7 @@ pub struct Promotion {
     /// The other volumes of the services that have no copy. They start empty.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub empty: Vec<String>,
+    /// Identifier of the former node if its writers are stopped for a last replication cycle; empty otherwise.
+    #[serde(rename = "LastCycleFromID", skip_serializing_if = "String::is_empty")]
+    pub last_cycle_from: String,
 }

@@ -183,7 +183,14 @@ async fn promote(
 
     let node = args.node.as_deref().unwrap_or_default();
     let request = json!({"Force": args.force, "Node": node, "ToID": promotion.to_id});
-    let _: Promotion = client.post(&path(volume), &request).await?;
+    let done: Promotion = client.post(&path(volume), &request).await?;
+    for warning in done
+        .warnings
+        .iter()
+        .filter(|warning| !promotion.warnings.contains(warning))
+    {
+        eprintln!("WARNING: {}", printable(warning));
+    }
     Ok(former)
 }
 
@@ -215,6 +222,11 @@ fn path(volume: &str) -> String {
 fn describe(planned: &Promotion) -> String {
     let Promotion { from, to, .. } = planned;
     let volumes = planned.volumes.join(", ");
+    if !planned.last_cycle_from.is_empty() {
+        return format!(
+            "The writers of {volumes} on {from} stop, and the copy on {to} gets their last changes first.\n"
+        );
+    }
     if planned.chosen.is_empty() {
         let age = age_text(planned.age_seconds);
         let time = planned.copied_at.get(..19).unwrap_or_default();

@@ -12,6 +12,7 @@ mod move_coordinator;
 mod move_plan;
 pub(crate) mod peer_routes;
 mod standby_routes;
+mod switchover;
 
 /// Returns the routes for volumes on any node, and `/shoal/images`, which accepts the same `?node=`.
 pub(super) fn routes(api: &Api) -> Router<Api> {
@@ -53,6 +54,7 @@ pub(super) fn routes(api: &Api) -> Router<Api> {
             "/shoal/moves/{ticket}/identity",
             post(standby_routes::identity),
         )
+        .route("/shoal/volumes/{name}/flush", post(switchover::flush))
         .route("/shoal/volumes/{name}/offer", post(peer_routes::offer))
         .route(
             "/shoal/volumes/{name}/take",

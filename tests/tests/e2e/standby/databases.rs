@@ -9,6 +9,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
 use rand::RngExt;
+use rustix::fs::FallocateFlags;
 use shoal_protocol::WallTime;
 use shoal_tests::lab::{Driver, Lab};
 use shoal_tests::standby::{copies, create, exec, prepare, wait_for_copies};
@@ -24,6 +25,63 @@ const KINDS: [&str; 3] = ["postgres", "mariadb", "sqlite"];
 fn promoted_databases_are_whole_whichever_node_died() -> Result<()> {
     let cluster = three_nodes(Driver::Embedded)?;
     check(&cluster, kill_and_promote(&cluster))
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_switchover_from_a_full_disk_loses_no_row() -> Result<()> {
+    let cluster = three_nodes(Driver::Embedded)?;
+    check(&cluster, fill_and_promote(&cluster))
+}
+
+fn fill_and_promote(lab: &Lab) -> Result<()> {
+    let rounds: usize = std::env::var("SHOAL_ROUNDS").map_or(Ok(2), |rounds| rounds.parse())?;
+    for node in [lab.node(2), lab.node(3)] {
+        super::volumes::limit_disk(node, "1g")?;
+    }
+    wait_until("all nodes are ready", WAIT, || lab.all_ready())?;
+
+    let out = lab.config.dir.join("out");
+    fs::create_dir(&out)?;
+    prepare(lab)?;
+    create(
+        lab,
+        "postgres",
+        "write",
+        &[&format!(
+            "--mount=type=bind,source={},target=/out",
+            out.display()
+        )],
+    )?;
+    wait_until("it writes", WAIT * 3, || Ok(out.join("postgres").exists()))?;
+    shoal(lab, "service update -d --standby 1h postgres")?;
+
+    for round in 0..rounds {
+        wait_for_copies(lab, 2, WAIT * 3)?;
+        for aside in shoal(lab, "volume ls -q -f label=shoal.set-aside")?.lines() {
+            shoal(lab, &format!("volume rm {aside}"))?;
+        }
+
+        let path = lab.node(2 + round % 2).data_dir().join("volumes/ballast");
+        // The database may take some of the space in the meantime.
+        wait_until("the disk is filled", WAIT, || {
+            let ballast = fs::File::create(&path)?;
+            let space = rustix::fs::fstatvfs(&ballast)?;
+            let bytes = space.f_bavail * space.f_frsize - 500_000;
+            Ok(rustix::fs::fallocate(ballast, FallocateFlags::empty(), 0, bytes).is_ok())
+        })?;
+        super::wait_for_text(lab, "status", "run 'shoal volume promote postgres")?;
+
+        shoal(lab, "volume promote -dy postgres")?;
+        let written = fs::read_to_string(out.join("postgres"))?;
+        let rows = written
+            .lines()
+            .filter_map(|line| Some(line.split_once(' ')?.0.to_owned()));
+        check_database(lab, "postgres", &rows.collect())
+            .with_context(|| format!("round {round}"))?;
+        fs::remove_file(path)?;
+    }
+    Ok(())
 }
 
 fn kill_and_promote(lab: &Lab) -> Result<()> {

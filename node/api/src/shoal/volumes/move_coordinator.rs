@@ -168,7 +168,7 @@ impl Api {
     }
 
     /// Sends a request to another node. Fails if the response is an error.
-    async fn post_to_peer(
+    pub(super) async fn post_to_peer(
         &self,
         node: NodeId,
         path: String,

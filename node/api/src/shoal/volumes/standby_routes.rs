@@ -59,7 +59,7 @@ pub(super) async fn promote(
     };
     let force = request.force;
     let wanted = promotion::Request::Volume { name, node, force };
-    let (promotion, _) = api.backend.plan_promotion(wanted.clone()).await?;
+    let (mut promotion, _) = api.backend.plan_promotion(wanted.clone()).await?;
     if !request.to_id.is_empty() && request.to_id != promotion.to_id {
         let text = format!(
             "nothing was promoted: the newest copy is on node {} now; try again",
@@ -77,7 +77,12 @@ pub(super) async fn promote(
             api.create_volume_on(snapshot.me, to.id, volume).await?;
         }
     }
-    api.write_promotion(wanted).await?;
+    if promotion.last_cycle_from.is_empty() {
+        api.write_promotion(wanted).await?;
+    } else {
+        let warning = api.switch_over(wanted, &promotion).await?;
+        promotion.warnings.extend(warning);
+    }
     Ok(Json(promotion))
 }
 

@@ -72,8 +72,8 @@ pub enum Reason {
     /// It was out of service while the cluster had no quorum.
     #[error("a provisional task took its place")]
     Provisional,
-    /// A deployment holds its service.
-    #[error("a deployment is handing over its data or ports")]
+    /// A deployment or a switchover holds its service.
+    #[error("its data or ports are being handed over")]
     Held,
     /// Its slot is removed.
     #[error("its service was scaled down or removed")]

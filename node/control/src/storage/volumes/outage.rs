@@ -105,7 +105,15 @@ fn remedy(facts: Facts<'_>, record: &VolumeRecord) -> String {
         .listed()
         .any(|node| !(is_down && node == record.primary) && copy_on(store, node, record).is_some());
     if has_usable_copy {
-        return format!("run 'shoal volume promote {name}' to fail over to the standby");
+        // A node that is only cut off keeps writing, unless it needs a lease.
+        let precondition = if is_down && record.fence.is_none() {
+            ", once you are sure that the machine is off"
+        } else {
+            ""
+        };
+        return format!(
+            "run 'shoal volume promote {name}' to fail over to the standby{precondition}"
+        );
     }
 
     if is_down && store.is_listed(record.primary) {

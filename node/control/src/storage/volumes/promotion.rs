@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use shoal_protocol::docker_api::{Promotion, age_text};
+use shoal_protocol::value::UnfitnessKind;
 use shoal_protocol::volume::{Probation, Promoted, VolumeChange, VolumeRecord, set_aside_from};
 use shoal_protocol::write::WriteError;
 use shoal_protocol::{Level, NodeId, ServiceId, WallTime};
@@ -187,6 +188,12 @@ fn of_record(
         copied_at: taken.to_string(),
         age_seconds: now.since(taken).as_secs(),
         chosen: Vec::new(),
+        // With `--force`, the user may want to undo the latest writes.
+        last_cycle_from: if !force && can_send_last_cycle(facts, record, node) {
+            record.primary.to_string()
+        } else {
+            String::new()
+        },
         warnings,
         empty: empty.into_iter().map(str::to_owned).collect(),
     };
@@ -202,6 +209,19 @@ fn of_record(
         changes.push(start_empty(store, record, node));
     }
     Ok((promotion, changes))
+}
+
+/// Returns true if the primary of a volume can still read it, and replicates it to `node`.
+fn can_send_last_cycle(facts: Facts<'_>, record: &VolumeRecord, node: NodeId) -> bool {
+    let store = facts.store;
+    let has_lost_disk = fitness::fault(store, record.primary)
+        .is_some_and(|fault| fault.kind == UnfitnessKind::DiskFailed);
+
+    store.level() >= Level::RELEASES
+        && record.standby == Some(node)
+        && facts.is_up(record.primary)
+        && is_on_primary(store, record)
+        && !has_lost_disk
 }
 
 /// Checks that `node` can run the services on its copies of `records`. Returns warnings.

@@ -208,6 +208,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         plain(SERVICES)
     }),
     node("POST", "/shoal/services/{name}/pull", |_| plain(SERVICES)),
+    node("POST", "/shoal/volumes/{name}/flush", |_| plain(VOLUMES)),
     node("POST", "/shoal/services/{name}/run", |_| plain(SERVICES)),
     node("GET", "/shoal/services/{name}/rebalance", |_| {
         plain(SERVICES)

@@ -28,7 +28,9 @@ settings.configure(
     ROOT_URLCONF=__name__,
     ALLOWED_HOSTS=["other.test" if FAULT == "wrong-host" else "shop.localhost"],
     MIDDLEWARE=["django.middleware.common.CommonMiddleware"],
-    DATABASES={"default": {"ENGINE": "django.db.backends.postgresql", "HOST": "db", "NAME": "postgres", "USER": "shop"}},
+    DATABASES={
+        "default": {"ENGINE": "django.db.backends.postgresql", "HOST": "db", "NAME": "postgres", "USER": "shop"}
+    },
 )
 django.setup()
 

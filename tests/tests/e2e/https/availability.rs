@@ -39,13 +39,16 @@ fn a_site_without_a_health_check_loses_no_request_and_dns_leaves_a_dead_machine(
 
             let never = deploy_shop(site, 3, 1_000_000, "--timeout 15s")?;
             ensure!(never.code == 1, "{never:?}");
+
+            // That release was undone. A detached one stays in progress.
+            deploy_shop(site, 3, 1_000_000, "--detach")?.success()?;
             site.wait_status("listens on no port; the label says 8000")?;
 
             restart_in_turn(lab)?;
-            let tasks = site.shoal("service ps shop_web")?;
+            let tasks = site.shoal("service ps --format {{.CurrentState}} shop_web")?;
             ensure!(
-                tasks.matches("Starting").count() == 1,
-                "the update continued: {tasks}"
+                tasks.matches("Running").count() == 3,
+                "the update has stopped an old task: {tasks}"
             );
             deploy_shop(site, 3, 0, "")?.success().map(drop)
         })?;

@@ -7,6 +7,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use clap::{ArgAction, Parser, ValueEnum};
+use shoal_containers::driver::Capacity;
 use shoal_containers::driver::images::{InsecureRegistry, Mirror, RegistrySettings};
 use shoal_control::membership::bootstrap::FOUNDERS_MIN;
 use shoal_control::membership::topology::MESH_LIMIT_DEFAULT;
@@ -15,7 +16,7 @@ use shoal_control::storage::log_retention;
 use shoal_protocol::endpoint::Endpoint;
 use shoal_protocol::spec::{GenericResources, SpecError};
 use shoal_protocol::subnet::Subnet;
-use shoal_protocol::units::{Bytes, Nanos};
+use shoal_protocol::units::{Bytes, Nanos, bytes_size};
 
 use shoal_api::server::listen::TlsFiles;
 
@@ -218,6 +219,11 @@ pub struct Config {
         value_name = "SIZE"
     )]
     pub container_write_limit: Bytes,
+
+    /// Memory to keep for the system, such as 2g: tasks cannot reserve it and, without Docker Engine, cannot use it
+    /// [default: a twentieth, from 256m to 1g; 0 with Docker Engine]
+    #[arg(long, env = "SHOALD_RESERVED_MEMORY", value_name = "SIZE", value_parser = memory_reserve)]
+    pub reserved_memory: Option<Bytes>,
 
     /// How long to keep an image that no container or service needs, such as 168h; 'off' keeps it forever
     /// (without Docker Engine)
@@ -501,6 +507,18 @@ pub enum FlagError {
     CertificateWithoutTls,
     #[error("--tlscacert needs --tlsverify: without it client certificates are not checked")]
     CaWithoutVerify,
+}
+
+/// Parses a size that leaves some of this machine's memory to containers.
+fn memory_reserve(text: &str) -> Result<Bytes, String> {
+    let reserve = text.parse::<Bytes>().map_err(|error| error.to_string())?;
+    match Capacity::of_host() {
+        Ok(host) if reserve.0 >= host.memory_bytes => Err(format!(
+            "it must be less than this machine's memory of {}",
+            bytes_size(host.memory_bytes)
+        )),
+        Ok(_) | Err(_) => Ok(reserve),
+    }
 }
 
 impl Config {
@@ -871,6 +889,7 @@ mod tests {
             &["--image-retention", "a week"],
             &["--image-min-free", "100"],
             &["--container-write-limit", "half"],
+            &["--reserved-memory", "900000g"],
             &["--config"],
         ] {
             assert!(parse(arguments).is_err(), "{arguments:?}");

@@ -244,10 +244,9 @@ impl Capacity {
     /// Returns the cores and the memory of this machine.
     pub fn of_host() -> std::io::Result<Self> {
         let cores = std::thread::available_parallelism()?;
-        let memory = rustix::system::sysinfo();
         Ok(Self {
             nano_cpus: cores.get() as u64 * 1_000_000_000,
-            memory_bytes: memory.totalram * u64::from(memory.mem_unit),
+            memory_bytes: crate::memory::total_bytes()?,
         })
     }
 }
@@ -339,6 +338,11 @@ pub trait Driver: Send + Sync + 'static {
 
     /// Returns the resources that this node offers to tasks.
     async fn capacity(&self) -> Result<Capacity, DriverError>;
+
+    /// Returns the memory that this driver keeps from containers; `None` if it does not limit them together.
+    fn reserved_memory_bytes(&self) -> Option<u64> {
+        None
+    }
 
     /// Returns true if an image is on this node, so that it need not be pulled.
     async fn has_image(&self, image: &str) -> Result<bool, DriverError>;

@@ -281,6 +281,10 @@ impl Driver for EmbeddedDriver {
         }
     }
 
+    fn reserved_memory_bytes(&self) -> Option<u64> {
+        self.config.memory_reserve().ok()
+    }
+
     async fn capacity(&self) -> Result<Capacity, DriverError> {
         Capacity::of_host().map_err(failed("failed to count CPUs"))
     }
@@ -541,6 +545,7 @@ async fn adopt_running(
 
         let task = bundle.plan.task;
         tracing::debug!(%task, "adopting a running container");
+        config.reserve_memory(bundle);
         if !bundle.plan.attachments.is_empty() {
             network
                 .adopt(&config.overlay, bundle, state.container.pid)

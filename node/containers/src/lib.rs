@@ -11,3 +11,4 @@ pub mod fake;
 pub mod log_archive;
 #[cfg(any(test, feature = "testing"))]
 pub mod log_capture;
+mod memory;

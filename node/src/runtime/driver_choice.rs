@@ -152,6 +152,7 @@ impl Drivers<'_> {
             supervisor_exe: "/proc/self/exe".into(), // works even after an upgrade has replaced the file
             processes: self.config.default_pids_limit,
             write_limit_bytes: self.config.container_write_limit.0,
+            reserved_memory_bytes: self.config.reserved_memory.map(|bytes| bytes.0),
         };
 
         let storage = self.storage.get().await?;

@@ -515,6 +515,12 @@ impl Daemon {
         Ok(NodeStatus {
             nano_cpus: capacity.nano_cpus,
             memory_bytes: capacity.memory_bytes,
+            reserved_memory_bytes: self
+                .config
+                .reserved_memory
+                .map(|bytes| bytes.0)
+                .or(driver.reserved_memory_bytes())
+                .unwrap_or(0),
             engine: driver.engine(),
             volumes,
             standby: reported.standby,

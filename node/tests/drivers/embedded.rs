@@ -112,6 +112,7 @@ impl Node {
             supervisor_exe: env!("CARGO_BIN_EXE_shoald").into(),
             processes: 0,
             write_limit_bytes: 0,
+            reserved_memory_bytes: None,
         }
     }
 
@@ -768,6 +769,7 @@ fn without_root_it_names_the_other_driver() {
                 supervisor_exe: Path::new("/nonexistent").to_owned(),
                 processes: 0,
                 write_limit_bytes: 0,
+                reserved_memory_bytes: None,
             };
             EmbeddedDriver::open_with_new_storage(config)
                 .await

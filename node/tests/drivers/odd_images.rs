@@ -80,6 +80,7 @@ impl Drivers {
             supervisor_exe: env!("CARGO_BIN_EXE_shoald").into(),
             processes: 0,
             write_limit_bytes: 0,
+            reserved_memory_bytes: None,
         };
         Ok(Self {
             engine: DockerDriver::connect(docker).await?,

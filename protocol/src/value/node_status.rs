@@ -77,6 +77,8 @@ pub struct NodeStatus {
     pub verdicts: BTreeMap<TaskId, Verdict>,
     /// Those of `volumes` that are kept for an image and hold a file. Empty below [`crate::Level::IMAGE_DATA`].
     pub nonempty_image_volumes: BTreeSet<String>,
+    /// The part of `memory_bytes` that is kept for the system. 0 below [`crate::Level::RELEASES`].
+    pub reserved_memory_bytes: u64,
 }
 
 /// An ingress node's verdict on a new task. Of two that differ, the greater wins.
@@ -162,9 +164,15 @@ impl NodeStatus {
         !self.engine.starts_with(EMBEDDED)
     }
 
+    /// Returns the memory that tasks may reserve and use together.
+    pub fn allocatable_memory_bytes(&self) -> u64 {
+        self.memory_bytes.saturating_sub(self.reserved_memory_bytes)
+    }
+
     /// Returns the number of trailing fields that are zero. Each encodes to one byte.
     pub(super) fn trailing_zero_fields(&self) -> usize {
         let unset = [
+            self.reserved_memory_bytes == 0,
             self.nonempty_image_volumes.is_empty(),
             self.verdicts.is_empty(),
             self.unfitness.is_none(),

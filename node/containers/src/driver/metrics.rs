@@ -272,6 +272,10 @@ impl Driver for InstrumentedDriver {
         .await
     }
 
+    fn reserved_memory_bytes(&self) -> Option<u64> {
+        self.driver.reserved_memory_bytes()
+    }
+
     async fn pull_from_peers(&self, pin: &str, tag: Option<&str>, arrived: &PullProgress) -> bool {
         self.driver.pull_from_peers(pin, tag, arrived).await
     }

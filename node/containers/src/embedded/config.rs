@@ -1,5 +1,6 @@
 //! The configuration of the embedded driver.
 
+use std::io;
 use std::path::PathBuf;
 
 use shoal_images::registry::RegistrySettings;
@@ -8,6 +9,8 @@ use shoal_protocol::subnet::Subnet;
 use shoal_protocol::{ClusterId, NodeId};
 
 use super::bundle::Bundle;
+use super::cgroup;
+use crate::memory;
 
 /// The configuration of a node's embedded driver.
 #[derive(Debug, Clone)]
@@ -31,11 +34,31 @@ pub struct EmbeddedConfig {
     pub processes: u64,
     /// Limit on what a container writes outside of its volumes; 0 means none.
     pub write_limit_bytes: u64,
+    /// Memory that no container may use; `None` for a default that depends on the machine.
+    pub reserved_memory_bytes: Option<u64>,
 }
 
 impl EmbeddedConfig {
     /// Returns true if a container was created by this node in its current cluster.
     pub(super) fn owns(&self, bundle: &Bundle) -> bool {
         bundle.plan.node == self.node && bundle.cluster == self.cluster
+    }
+
+    /// Returns the bytes of memory that no container may use.
+    pub(super) fn memory_reserve(&self) -> io::Result<u64> {
+        match self.reserved_memory_bytes {
+            Some(bytes) => Ok(bytes),
+            None => memory::total_bytes().map(memory::default_reserve),
+        }
+    }
+
+    /// Applies that reserve to the parent of a running container's cgroup. The container can run without it.
+    pub(super) fn reserve_memory(&self, bundle: &Bundle) {
+        let reserved = self
+            .memory_reserve()
+            .and_then(|bytes| cgroup::reserve_memory(&bundle.cgroup, bytes));
+        if let Err(error) = reserved {
+            tracing::debug!(%error, "failed to limit the memory of all containers");
+        }
     }
 }

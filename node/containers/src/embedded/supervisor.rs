@@ -423,7 +423,6 @@ fn create(directory: &BundleDir, prepared: Prepared) -> Result<Created, Supervis
         .map_err(|error| SuperviseError::Failed(error_chain(&error)))?;
     drop(membership);
 
-    let _ = cgroup::reserve_memory(&bundle.cgroup); // the container can run without that
     filter_devices(&bundle, &prepared.devices)?;
     // The runtime has set this process's score to the container's, so that the container inherits it. The supervisor's
     // own score is restored, because the container dies too if the kernel kills its supervisor.

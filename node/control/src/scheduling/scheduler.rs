@@ -121,7 +121,7 @@ impl Node {
             architecture: status.architecture.clone(),
             engine_labels: status.engine_labels.clone(),
             nano_cpus: status.nano_cpus,
-            memory_bytes: status.memory_bytes,
+            memory_bytes: status.allocatable_memory_bytes(),
             generic: status.generic.clone(),
             has_engine: status.has_engine(),
             has_terminals: status.has_engine()

@@ -41,7 +41,8 @@ pub struct Capacity {
 }
 
 impl Capacity {
-    /// Returns the capacity of a node from its status.
+    /// Returns the capacity of a node from its status. It includes the reserved memory, so that a node still admits
+    /// the tasks that were placed before its reserve grew.
     pub fn from_status(status: &NodeStatus) -> Self {
         Self {
             nano_cpus: status.nano_cpus,

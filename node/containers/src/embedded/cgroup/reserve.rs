@@ -7,11 +7,7 @@ use std::io;
 use std::path::Path;
 
 use super::{hierarchies, write};
-use crate::driver::Capacity;
-
-/// Bounds in bytes on the reserve, which is a twentieth of the memory. On a small machine it is a third at most.
-const RESERVE_MIN: u64 = 256 << 20;
-const RESERVE_MAX: u64 = 1 << 30;
+use crate::memory;
 
 /// The file with a group's limit, and the line of `memory.stat` with the memory that cannot be reclaimed, in cgroup v2
 /// and v1. Source: Linux, `Documentation/admin-guide/cgroup-v2.rst` and `cgroup-v1/memory.rst`.
@@ -21,11 +17,11 @@ const FILES: [(&str, &str); 2] = [
 ];
 
 /// Limits the memory of the group that contains `container` and the node's other containers.
-pub fn reserve_memory(container: &str) -> io::Result<()> {
+pub fn reserve_memory(container: &str, reserved_bytes: u64) -> io::Result<()> {
     let Some(parent) = Path::new(container).parent() else {
         return Ok(());
     };
-    let limit = containers_limit(Capacity::of_host()?.memory_bytes);
+    let limit = memory::total_bytes()?.saturating_sub(reserved_bytes);
 
     for root in hierarchies()? {
         let group = root.join(parent);
@@ -45,21 +41,4 @@ fn usage(group: &Path, prefix: &str) -> io::Result<u64> {
         .lines()
         .find_map(|line| line.strip_prefix(prefix)?.parse().ok());
     Ok(bytes.unwrap_or(0))
-}
-
-/// Returns the bytes that containers may use on a machine with `total` bytes.
-fn containers_limit(total: u64) -> u64 {
-    total - (total / 20).clamp(RESERVE_MIN, RESERVE_MAX).min(total / 3)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_reserve_grows_with_the_machine_within_bounds() {
-        for (total, reserve) in [(480, 160), (2048, 256), (10_240, 512), (65_536, 1024)] {
-            assert_eq!(total - (containers_limit(total << 20) >> 20), reserve);
-        }
-    }
 }

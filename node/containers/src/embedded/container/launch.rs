@@ -56,6 +56,8 @@ impl EmbeddedDriver {
         };
         if result.is_err() {
             let _ = child.start_kill();
+        } else {
+            self.config.reserve_memory(bundle);
         }
 
         // This reaps the supervisor while the daemon runs. Afterwards the init system does.

@@ -84,6 +84,9 @@ impl LocalStatus {
         if level < Level::IMAGE_DATA {
             status.nonempty_image_volumes.clear();
         }
+        if level < Level::RELEASES {
+            status.reserved_memory_bytes = 0;
+        }
 
         if level >= Level::FITNESS {
             status.unfitness = self.fitness.unfitness().cloned();

@@ -294,6 +294,7 @@ fn base_status(config: &Config, advertised: SocketAddr) -> NodeStatus {
         generic: config.generic_resources().unwrap_or_default(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         ranges: machine::addresses().ranges,
+        is_supervised: systemd::is_supervised(),
         ..NodeStatus::default()
     }
 }

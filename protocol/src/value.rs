@@ -721,7 +721,7 @@ mod round_trip {
         // The last field is there only if it says something.
         let status = NodeStatus {
             hostname: "n1".to_owned(),
-            nonempty_image_volumes: ["db".to_owned()].into(),
+            is_supervised: true,
             ..NodeStatus::default()
         };
         let status = Value::NodeStatus(status);

@@ -195,6 +195,10 @@ impl Control {
         self.nodes
             .handle_view_event(view::Event::Voters(voters), now.time);
         self.nodes.update_heartbeat(self.replica.store(), now.time);
+        for node in self.replica.store().listed() {
+            self.nodes
+                .update_supervision(node, self.replica.store(), now.time);
+        }
         if self.rollback.is_unverified() {
             self.leadership
                 .handle_lease_event(lease::Event::DiskTrust(DiskTrust::Unverified), now.time);

@@ -1,8 +1,9 @@
 //! Talks to the service manager: reports the daemon's state, and passes listening sockets from one daemon to the next
 //! through its file descriptor store. During a restart, clients then queue in the kernel instead of being refused.
 //!
-//! The store holds the sockets only between a clean shutdown and the next start, so it never keeps a port open that the
-//! daemon has closed. Source: sd_notify(3), sd_listen_fds(3).
+//! A socket is in the store for as long as the daemon uses it, so it also survives a crash. A starting daemon first
+//! empties the store: if it keeps failing, clients are refused and can try another node. Source: sd_notify(3),
+//! sd_listen_fds(3).
 
 use std::collections::BTreeMap;
 use std::io::{self, IoSlice};
@@ -12,13 +13,13 @@ use std::os::fd::{AsFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::{self as unix, UnixDatagram};
-use std::sync::{Arc, Weak};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use std::{env, fs};
 
 use parking_lot::Mutex;
 use rustix::io::{FdFlags, fcntl_setfd};
-use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
+use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, Shutdown, sendmsg};
 use tracing::{debug, warn};
 
 const NOTIFY_SOCKET: &str = "NOTIFY_SOCKET";
@@ -30,14 +31,38 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time after which unclaimed inherited sockets are closed.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The sockets of the previous daemon and of this one, by name. They are global because descriptors are process-wide.
+/// The sockets of the previous daemon, by name. They are global because descriptors are process-wide.
 static INHERITED: Mutex<BTreeMap<String, OwnedFd>> = Mutex::new(BTreeMap::new());
-static OPEN: Mutex<BTreeMap<String, Weak<OwnedFd>>> = Mutex::new(BTreeMap::new());
+/// True once sockets that are closed stay in the store.
+static IS_EXITING: AtomicBool = AtomicBool::new(false);
 
-/// Registers a socket for handover to the next daemon. It keeps the socket open, so it must be dropped with the socket.
+/// Keeps a socket in the store. It must be dropped with the socket.
 #[derive(Debug)]
 pub struct Kept {
-    _duplicate: Option<Arc<OwnedFd>>,
+    /// The name and a duplicate of the socket; `None` without a service manager.
+    stored: Option<(String, OwnedFd)>,
+}
+
+impl Drop for Kept {
+    fn drop(&mut self) {
+        let Some((name, socket)) = &self.stored else {
+            return;
+        };
+        if IS_EXITING.load(Ordering::Relaxed) || std::thread::panicking() {
+            return;
+        }
+
+        // This frees a TCP port at once, while the service manager closes its descriptor a little later.
+        let _ = rustix::net::shutdown(socket, Shutdown::Read);
+        if let Err(error) = remove_from_store(name) {
+            warn!(name, %error, "failed to take a closed socket from the service manager");
+        }
+    }
+}
+
+/// Returns true if a service manager has started this daemon.
+pub fn is_supervised() -> bool {
+    env::var_os(NOTIFY_SOCKET).is_some()
 }
 
 /// Reports a state if the service manager has started this daemon with `Type=notify`.
@@ -76,6 +101,10 @@ fn adopt(name: &str, socket: OwnedFd) -> io::Result<()> {
     // systemd clears this flag on the sockets that it passes.
     rustix::io::ioctl_fionbio(&socket, true)?;
     INHERITED.lock().insert(name.to_owned(), socket);
+    remove_from_store(name)
+}
+
+fn remove_from_store(name: &str) -> io::Result<()> {
     notify(&format!("FDSTOREREMOVE=1\nFDNAME={name}"))
 }
 
@@ -85,8 +114,8 @@ pub fn inherit_or_open<S: AsFd + From<OwnedFd>>(
     address: SocketAddr,
     open: impl FnOnce() -> io::Result<S>,
 ) -> io::Result<(S, Kept)> {
-    if env::var_os(NOTIFY_SOCKET).is_none() {
-        return Ok((open()?, Kept { _duplicate: None }));
+    if !is_supervised() {
+        return Ok((open()?, Kept { stored: None }));
     }
 
     let namespace = fs::metadata("/proc/thread-self/ns/net")?.ino();
@@ -102,15 +131,12 @@ pub fn inherit_or_open<S: AsFd + From<OwnedFd>>(
         None => open()?,
     };
 
-    let duplicate = Arc::new(socket.as_fd().try_clone_to_owned()?);
-    let mut all = OPEN.lock();
-    all.retain(|_, socket| socket.strong_count() > 0);
-    all.insert(name, Arc::downgrade(&duplicate));
-
-    let kept = Kept {
-        _duplicate: Some(duplicate),
-    };
-    Ok((socket, kept))
+    let duplicate = socket.as_fd().try_clone_to_owned()?;
+    if let Err(error) = send(&format!("FDSTORE=1\nFDNAME={name}"), &[socket.as_fd()]) {
+        warn!(name, %error, "failed to pass a socket to the service manager; a restart will close it");
+    }
+    let stored = Some((name, duplicate));
+    Ok((socket, Kept { stored }))
 }
 
 /// Waits for a while, then closes the inherited sockets of ports and containers that no longer exist.
@@ -121,15 +147,9 @@ pub async fn close_unclaimed() {
     }
 }
 
-/// Passes all open sockets to the service manager, which closes them unless it restarts the daemon.
-pub fn store_sockets() -> io::Result<()> {
-    let all = OPEN.lock().clone();
-    for (name, socket) in all {
-        if let Some(socket) = socket.upgrade() {
-            send(&format!("FDSTORE=1\nFDNAME={name}"), &[socket.as_fd()])?;
-        }
-    }
-    Ok(())
+/// Leaves all open sockets to the service manager, which closes them unless it restarts the daemon.
+pub fn keep_sockets() {
+    IS_EXITING.store(true, Ordering::Relaxed);
 }
 
 /// Sends a notification with at most one descriptor.

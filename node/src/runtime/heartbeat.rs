@@ -24,10 +24,9 @@ impl Heartbeat {
         let timeout = configured
             .and_then(|micros| micros.parse().ok())
             .map_or(DEFAULT_TIMEOUT, Duration::from_micros);
-        let is_supervised = std::env::var_os("NOTIFY_SOCKET").is_some();
         Self {
             timeout,
-            next: is_supervised.then(|| now + timeout / BEATS_PER_TIMEOUT),
+            next: systemd::is_supervised().then(|| now + timeout / BEATS_PER_TIMEOUT),
         }
     }
 

@@ -112,18 +112,13 @@ impl Daemon {
         true
     }
 
-    /// Passes the listening sockets to the service manager, and serves in-flight requests until they finish, time out,
+    /// Leaves the listening sockets to the service manager, and serves in-flight requests until they finish, time out,
     /// or another signal arrives.
     pub(super) async fn finish_requests(&mut self, signals: &mut Signals) {
         let Some(member) = &mut self.member else {
             return;
         };
-        if let Err(error) = systemd::store_sockets() {
-            tracing::warn!(
-                %error,
-                "failed to pass the listening sockets to the service manager; ports close until the next start"
-            );
-        }
+        systemd::keep_sockets();
 
         let ingress = member.ingress.clone();
         let mut finished = std::pin::pin!(ingress.shut_down());

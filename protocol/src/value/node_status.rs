@@ -79,6 +79,8 @@ pub struct NodeStatus {
     pub nonempty_image_volumes: BTreeSet<String>,
     /// The part of `memory_bytes` that is kept for the system. 0 below [`crate::Level::RELEASES`].
     pub reserved_memory_bytes: u64,
+    /// True if a service manager restarts the daemon after a crash. False below [`crate::Level::RELEASES`].
+    pub is_supervised: bool,
 }
 
 /// An ingress node's verdict on a new task. Of two that differ, the greater wins.
@@ -172,6 +174,7 @@ impl NodeStatus {
     /// Returns the number of trailing fields that are zero. Each encodes to one byte.
     pub(super) fn trailing_zero_fields(&self) -> usize {
         let unset = [
+            !self.is_supervised,
             self.reserved_memory_bytes == 0,
             self.nonempty_image_volumes.is_empty(),
             self.verdicts.is_empty(),

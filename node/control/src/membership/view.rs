@@ -2,7 +2,7 @@
 //! to confirm the suspicion before the node counts as failed, as in SWIM.
 //!
 //! A node whose address refuses connections fails immediately. So does a silent one on a steady LAN. On any other path,
-//! the silence has to outlast a grace period.
+//! the silence has to outlast a grace period. A crashed daemon that has a service manager first counts as restarting.
 //!
 //! A node that is itself slow does not trust its own observations. It measures how late its ticks are, does not count
 //! the time in which it could not listen as silence of others, and declares no failures for a while (after Lifeguard:
@@ -70,6 +70,8 @@ const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a node that announced its restart may be away.
 pub const RESTART_MAX: Duration = Duration::from_secs(30);
 
+/// How long a supervised daemon may be away after a crash. Its containers keep running meanwhile.
+const CRASH_RESTART_MAX: Duration = Duration::from_secs(5);
 /// Time after a departure message in which frames that were already in flight may still arrive; they do not count as a
 /// sign of life.
 const DEPARTURE_GRACE: Duration = Duration::from_secs(1);
@@ -149,6 +151,8 @@ pub struct View {
     measurements: TokenBucket,
     /// The heartbeat period that a user has configured; zero if there is none.
     heartbeat: Duration,
+    /// The nodes whose daemons are restarted after a crash.
+    supervised: BTreeSet<NodeId>,
     voters: BTreeSet<NodeId>,
     topology: Topology,
     is_spoke: bool,
@@ -177,6 +181,7 @@ impl View {
             paths: BTreeMap::new(),
             measurements: TokenBucket::new(MEASUREMENT_RATE_LIMIT.0, MEASUREMENT_RATE_LIMIT.1),
             heartbeat: Duration::ZERO,
+            supervised: BTreeSet::new(),
             voters: BTreeSet::new(),
             topology: Topology::default(),
             is_spoke: false,
@@ -201,6 +206,16 @@ impl View {
                 self.paths.entry(node).or_default().record_sample(sample)
             }
             Event::Heartbeat(period) => self.heartbeat = period,
+            Event::Supervision {
+                node,
+                is_supervised,
+            } => {
+                if is_supervised {
+                    self.supervised.insert(node);
+                } else {
+                    self.supervised.remove(&node);
+                }
+            }
             Event::Connected { node } => self.on_connected(node, now),
             Event::Disconnected { node } => self.on_disconnected(node, now),
             Event::Incompatible { node } => self.on_incompatible(node, now),

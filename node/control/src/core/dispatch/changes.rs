@@ -36,6 +36,12 @@ impl Control {
         if changed.contains(&Key::NodeStatus(self.me)) {
             self.detect_rollback(now);
         }
+        for key in &changed {
+            if let Key::NodeStatus(node) = *key {
+                self.nodes
+                    .update_supervision(node, self.replica.store(), now.time);
+            }
+        }
         if changed.contains(&Key::Cluster) {
             self.nodes.update_heartbeat(self.replica.store(), now.time);
         }

@@ -182,6 +182,20 @@ impl Nodes {
             .handle_event(view::Event::Heartbeat(period.unwrap_or_default()), now);
     }
 
+    /// Tells the view whether a node's daemon is restarted after a crash.
+    pub(crate) fn update_supervision(&mut self, node: NodeId, store: &Store, now: Time) {
+        let is_supervised = store
+            .node_status(node)
+            .is_some_and(|status| status.is_supervised);
+        self.view.handle_event(
+            view::Event::Supervision {
+                node,
+                is_supervised,
+            },
+            now,
+        );
+    }
+
     pub(crate) fn is_alive(&self, node: NodeId) -> bool {
         matches!(self.health(node), Health::Alive | Health::Suspect)
     }

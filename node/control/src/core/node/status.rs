@@ -86,6 +86,7 @@ impl LocalStatus {
         }
         if level < Level::RELEASES {
             status.reserved_memory_bytes = 0;
+            status.is_supervised = false;
         }
 
         if level >= Level::FITNESS {

@@ -59,6 +59,13 @@ pub enum Event {
     },
     /// The heartbeat period that a user has configured may have changed; zero if there is none.
     Heartbeat(Duration),
+    /// A node has reported whether a service manager restarts its daemon after a crash.
+    Supervision {
+        /// The node.
+        node: NodeId,
+        /// True if one does.
+        is_supervised: bool,
+    },
     /// A connection to a node was opened.
     Connected {
         /// Node at the other end.

@@ -8,8 +8,9 @@ use tracing::debug;
 use super::path::Path;
 use super::suspicion::{INDIRECT_PROBES, ROUND_MARGIN, RoundOutcome, Suspicion};
 use super::{
-    Action, HINT_DURATION, Health, IDLE_PAUSE, MASS_SUSPICION_MIN, MASS_SUSPICION_WINDOW,
-    PING_EVERY, PROBE_TIMEOUT, Peer, ROUND_PAUSE, SUSPICION_MIN, View,
+    Action, CRASH_RESTART_MAX, HINT_DURATION, Health, IDLE_PAUSE, MASS_SUSPICION_MIN,
+    MASS_SUSPICION_WINDOW, PING_EVERY, PROBE_TIMEOUT, Peer, ROUND_PAUSE, SILENCE_MAX,
+    SUSPICION_MIN, View,
 };
 
 impl View {
@@ -187,6 +188,17 @@ impl View {
 
     /// Declares the failure of a suspect that no probe has reached, once the suspicion is old enough.
     fn declare_failed_if_due(&mut self, node: NodeId, now: Time) {
+        if self.is_supervised_crash(node) {
+            debug!(%node, "waiting for the service manager to restart a crashed daemon");
+            self.set_health(
+                node,
+                Health::Restarting {
+                    until: now + CRASH_RESTART_MAX,
+                },
+            );
+            return;
+        }
+
         let is_mass_suspicion = self.is_mass_suspicion(now);
         let Some(suspicion) = self.suspicion_mut(node) else {
             return;
@@ -207,6 +219,22 @@ impl View {
         suspicion.next_round_at = None;
         suspicion.is_reached_by_others = false;
         self.set_health(node, Health::Failed);
+    }
+
+    /// Returns whether a suspect has a service manager, and closed its link while it was responsive. A machine that is
+    /// lost falls silent instead.
+    fn is_supervised_crash(&self, node: NodeId) -> bool {
+        let Some(Peer {
+            last_seen,
+            suspicion: Some(suspicion),
+            ..
+        }) = self.peers.get(&node)
+        else {
+            return false;
+        };
+        let was_responsive =
+            suspicion.is_refused || suspicion.since.since(*last_seen) < SILENCE_MAX;
+        self.supervised.contains(&node) && suspicion.has_hung_up && was_responsive
     }
 
     /// Returns whether a suspect is merely silent, and still within its grace period.

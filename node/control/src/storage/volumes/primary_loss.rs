@@ -66,6 +66,8 @@ pub(super) fn is_late(facts: Facts<'_>, group: &Group<'_>, taken: WallTime, now:
         return false;
     };
     let down_for = match (facts.liveness)(primary) {
+        // After a common power failure, the primary has been down for longer than any node has seen.
+        Liveness::Down(_) if was_current_when_lost(facts.store, group, primary) => return false,
         Liveness::Down(down_for) => down_for,
         Liveness::Up | Liveness::Unknown => Duration::ZERO,
     };
@@ -78,4 +80,11 @@ pub(super) fn is_late(facts: Facts<'_>, group: &Group<'_>, taken: WallTime, now:
         Some(_) | None => Duration::ZERO,
     };
     now.since(taken).saturating_sub(down_for.max(failed_for)) > group.policy.late_after()
+}
+
+/// Returns true if the copies of a group were on time until its primary was lost. The managers remove the fence of a fit
+/// primary as soon as a copy is late, and a primary that still has one stops writing with its lease.
+fn was_current_when_lost(store: &Store, group: &Group<'_>, primary: NodeId) -> bool {
+    let records = group.records(store);
+    fitness::fault(store, primary).is_none() && records.iter().all(|record| record.fence.is_some())
 }

@@ -14,7 +14,7 @@ use crate::error::CliError;
 use crate::filter::{Filter, query};
 
 /// The label on a secret or config that a stack created after an edit. Its value is the name of the first version.
-pub(crate) const VERSION_OF_LABEL: &str = "shoal.stack.version-of";
+pub(crate) const VERSION_OF_LABEL: &str = shoal_protocol::labels::table::VERSION_OF.name;
 
 /// A secret or config that a service gets as a file.
 #[derive(Debug, Clone, PartialEq, Eq)]

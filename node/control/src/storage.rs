@@ -3,6 +3,7 @@
 //! Start at [`data`].
 
 pub mod data;
+pub mod history;
 pub mod images;
 pub mod log_retention;
 pub mod volumes;

@@ -1,5 +1,7 @@
 //! The queries that a client sends before a deployment, and the daemon's responses. All of them are read-only.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use crate::object::network::NetworkRequest;
@@ -17,6 +19,10 @@ pub struct PlanRequest {
     pub new_secrets: Vec<String>,
     /// Names of the configs that are created before them.
     pub new_configs: Vec<String>,
+    /// The sizes of the new secrets in bytes, by name.
+    pub secret_sizes: BTreeMap<String, usize>,
+    /// The sizes of the new configs in bytes, by name.
+    pub config_sizes: BTreeMap<String, usize>,
 }
 
 /// One write of a service.
@@ -45,6 +51,9 @@ pub struct PlanReview {
     pub added_writers: Vec<String>,
     /// The data that services would no longer see.
     pub storage_changes: Vec<StorageChange>,
+    /// Identifiers of the secrets and configs of earlier revisions that would be dropped to make room.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub dropped_files: Vec<String>,
 }
 
 /// A write that the daemon would refuse.

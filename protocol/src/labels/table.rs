@@ -118,6 +118,41 @@ pub const LOCK_SUPERSEDED: Label = internal(
     "on the lock of a stack: a newer command is taking it",
 );
 
+/// Marks a secret that was made from a mounted file.
+pub const SOURCE: Label = internal(
+    "shoal.stack.source",
+    Place::File,
+    "the path in a Compose file that it represents; volumes have it too",
+);
+
+/// Names the first version of a secret or config.
+pub const VERSION_OF: Label = internal(
+    "shoal.stack.version-of",
+    Place::File,
+    "the name of which it is a version",
+);
+
+/// Marks the config with a stack's rollback record.
+pub const ROLLBACK: Label = internal(
+    "shoal.stack.rollback",
+    Place::File,
+    "the number of a stack's rollback record",
+);
+
+/// Marks the config with a stack's history.
+pub const HISTORY: Label = internal(
+    "shoal.stack.history",
+    Place::File,
+    "the number of the last entry in a stack's history",
+);
+
+/// Marks the config with an earlier revision of a stack.
+pub const REVISION: Label = internal(
+    "shoal.stack.revision",
+    Place::File,
+    "the revision of a stack whose specs it holds",
+);
+
 /// Marks a rollback record that the next rollback leaves alone.
 pub const REFUSED: Label = internal(
     "shoal.stack.refused",
@@ -379,46 +414,26 @@ pub const ALL: &[Label] = &[
         Place::Volume,
         "the volume of which it is a copy",
     ),
-    internal(
-        "shoal.stack.source",
-        Place::File,
-        "the path in a Compose file that it represents; volumes have it too",
-    ),
+    SOURCE,
     internal(
         "shoal.stack.files",
         Place::File,
         "the archive of which it is a part; the volumes that get its files have it too",
     ),
-    internal(
-        "shoal.stack.version-of",
-        Place::File,
-        "the name of which it is a version",
-    ),
-    internal(
-        "shoal.stack.rollback",
-        Place::File,
-        "the number of a stack's rollback record",
-    ),
+    VERSION_OF,
+    ROLLBACK,
     internal(
         "shoal.stack.unfinished",
         Place::File,
         "the deployment of that record has not succeeded",
     ),
-    internal(
-        "shoal.stack.history",
-        Place::File,
-        "the number of the last entry in a stack's history",
-    ),
+    HISTORY,
     internal(
         "shoal.stack.result",
         Place::File,
         "the result of the command of that entry",
     ),
-    internal(
-        "shoal.stack.revision",
-        Place::File,
-        "the revision of a stack whose specs it holds",
-    ),
+    REVISION,
     LOCKED_BY,
     LOCK_WAITS_FOR,
     LOCK_SUPERSEDED,

@@ -43,6 +43,8 @@ pub(super) struct Cluster {
     pub(super) eligible: BTreeMap<String, Vec<String>>,
     /// The IDs of the secrets and configs that already have the data which is about to be deployed.
     pub(super) unchanged_files: BTreeSet<String>,
+    /// The IDs of those that the daemon is going to drop, to make room for the deployment.
+    pub(super) dropped_files: BTreeSet<String>,
     /// The names of the services whose tag now resolves to another image.
     pub(super) new_images: BTreeSet<String>,
     /// The names of the services whose stored login works, while that of the client does not.

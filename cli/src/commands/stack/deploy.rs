@@ -216,6 +216,34 @@ async fn pin_images(
 /// Plans the deployment of a stack whose images are resolved, and has the daemon review the plan.
 async fn make_plan(
     client: &Client,
+    stack: Stack,
+    options: &Options,
+    cluster: &mut Cluster,
+) -> Result<Plan, CliError> {
+    loop {
+        let mut plan = draft_plan(client, stack.clone(), options, cluster).await?;
+        let Some(response) = cluster::review(client, &review::request(&plan, cluster)).await?
+        else {
+            return Ok(plan);
+        };
+
+        // A file of an old revision cannot be reused if it has to make room for others. Each round rules one out.
+        let dropped = &response.dropped_files;
+        if dropped
+            .iter()
+            .any(|id| cluster.unchanged_files.contains(id))
+        {
+            cluster.dropped_files.extend(response.dropped_files);
+            continue;
+        }
+
+        review::apply(&mut plan, response, options.migrates, cluster)?;
+        return Ok(plan);
+    }
+}
+
+async fn draft_plan(
+    client: &Client,
     mut stack: Stack,
     options: &Options,
     cluster: &mut Cluster,
@@ -240,11 +268,7 @@ async fn make_plan(
     binds.remarks.extend(volume_remarks);
     compare_files(client, &stack, cluster).await?;
 
-    let mut plan = deployment::plan(stack, binds, &renames, options, cluster)?;
-    if let Some(response) = cluster::review(client, &review::request(&plan, cluster)).await? {
-        review::apply(&mut plan, response, options.migrates, cluster)?;
-    }
-    Ok(plan)
+    Ok(deployment::plan(stack, binds, &renames, options, cluster)?)
 }
 
 /// Finds the stored versions of secrets and configs that have the data of the stack's files.
@@ -267,12 +291,14 @@ async fn compare_files(
     for (kind, wanted) in versions::defined(stack) {
         // A plan reuses the newest matching version. Older ones are skipped, as each secret costs a request.
         for stored in versions.of(kind, &wanted.name).iter().rev() {
-            if cluster::has_data(client, stored, wanted).await? {
+            if !cluster.dropped_files.contains(&stored.id)
+                && cluster::has_data(client, stored, wanted).await?
+            {
                 unchanged.push(stored.id.clone());
                 break;
             }
         }
     }
-    cluster.unchanged_files.extend(unchanged);
+    cluster.unchanged_files = unchanged.into_iter().collect();
     Ok(())
 }

@@ -21,7 +21,7 @@ use crate::commands::tasks::image_name;
 use crate::output::ellipsis;
 use crate::time;
 
-const REVISION_LABEL: &str = "shoal.stack.history";
+const REVISION_LABEL: &str = shoal_protocol::labels::table::HISTORY.name;
 pub(super) const RESULT_LABEL: &str = "shoal.stack.result";
 
 /// Upper bounds on the number of entries (the oldest are dropped), and on the length of an entry's description.

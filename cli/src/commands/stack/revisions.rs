@@ -16,7 +16,7 @@ use super::rollback_record::{Previous, Record, before_removal};
 use super::{belongs, git, suffixed_name};
 
 /// The label of a saved revision, with its number.
-const REVISION_LABEL: &str = "shoal.stack.revision";
+const REVISION_LABEL: &str = shoal_protocol::labels::table::REVISION.name;
 
 /// Upper bound on the saved revisions of a stack. The oldest are removed.
 const REVISIONS_MAX: usize = 10;

@@ -21,7 +21,7 @@ use super::cluster::Cluster;
 use super::{belongs, history_record, renames};
 
 /// The label of a record, with its sequence number.
-const RECORD_LABEL: &str = "shoal.stack.rollback";
+const RECORD_LABEL: &str = shoal_protocol::labels::table::ROLLBACK.name;
 /// The label of a record whose deployment has not succeeded yet.
 pub(super) const UNFINISHED_LABEL: &str = "shoal.stack.unfinished";
 /// The label of a record after whose deployment a registry has denied another.

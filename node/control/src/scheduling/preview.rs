@@ -8,10 +8,10 @@ use std::collections::BTreeMap;
 use shoal_protocol::docker_api::{
     NodeChoice, NodeRequest, PlanRequest, PlanReview, PlannedService, Refusal,
 };
-use shoal_protocol::object::{FileSpec, SEAL_BYTES};
+use shoal_protocol::object::{DATA_BYTES_LIMIT, FileSpec, SEAL_BYTES};
 use shoal_protocol::spec::{Reservations, ServiceSpec};
 use shoal_protocol::write::{CredentialsChange, Write, WriteError};
-use shoal_protocol::{Kind, NodeId, ObjectId, ServiceId};
+use shoal_protocol::{Key, Kind, NodeId, ObjectId, ServiceId};
 
 use crate::core::catalog::write_rules::{WriteVersion, plan_write, rehearse};
 use crate::scheduling::forecast::Scene;
@@ -49,18 +49,22 @@ impl Scene {
 
         for network in &request.new_networks {
             let spec = serde_json::to_string(network).expect("a network consists of JSON's types");
-            rehearsal.create_object(Kind::Network, &network.name, spec);
+            rehearsal.create_object(Kind::Network, &network.name, spec, 0);
         }
-        for (kind, names) in [
-            (Kind::Secret, &request.new_secrets),
-            (Kind::Config, &request.new_configs),
+        for (kind, names, sizes) in [
+            (Kind::Secret, &request.new_secrets, &request.secret_sizes),
+            (Kind::Config, &request.new_configs, &request.config_sizes),
         ] {
             for name in names {
                 let spec = FileSpec {
                     name: name.clone(),
                     ..FileSpec::default()
                 };
-                rehearsal.create_object(kind, name, spec.to_json());
+                // Clients before 0.6 send no sizes.
+                let bytes = sizes
+                    .get(name)
+                    .map_or(1, |bytes| DATA_BYTES_LIMIT.min(*bytes));
+                rehearsal.create_object(kind, name, spec.to_json(), bytes);
             }
         }
 
@@ -187,22 +191,18 @@ struct Rehearsal<'a> {
 }
 
 impl Rehearsal<'_> {
-    fn create_object(&mut self, kind: Kind, name: &str, spec: String) {
+    fn create_object(&mut self, kind: Kind, name: &str, spec: String, bytes: usize) {
         self.last_id += 1;
         let id = ObjectId(self.last_id);
         self.new_objects.insert((kind, name.to_owned()), id);
 
-        // The data of secrets and configs is not sent, so each gets a placeholder of one byte.
-        let bytes = match kind {
-            Kind::Network => 0,
-            Kind::Config => 1,
-            Kind::Secret => 1 + SEAL_BYTES,
-        };
+        // The data of secrets and configs is not sent, so each gets a placeholder of its size.
+        let overhead = if kind == Kind::Secret { SEAL_BYTES } else { 0 };
         let write = Write::CreateObject {
             kind,
             id,
             spec,
-            data: vec![0; bytes],
+            data: vec![0; bytes + overhead],
             key_generation: self
                 .store
                 .cluster()
@@ -326,6 +326,9 @@ impl Rehearsal<'_> {
         let planned = plan_write(write, &self.store, |_| false, at)?;
 
         for (key, value) in planned.changes {
+            if let (Key::Object(_, id), None) = (key, &value) {
+                self.review.dropped_files.push(id.to_string());
+            }
             rehearse(&mut self.store, key, value.as_ref())?;
         }
         Ok(planned.written.warnings)

@@ -142,6 +142,8 @@ impl Executor<'_> {
 
         let mut unused = self.plan.unused_files.clone();
         unused.retain(|file| !used.contains(&*file.id));
+        // The daemon may have dropped some already, to make room.
+        unused.retain(|file| current.files.values().any(|stored| stored.id == file.id));
         self.remove(&unused).await
     }
 

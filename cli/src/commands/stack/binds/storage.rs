@@ -21,7 +21,7 @@ use super::source::{Content, Source, Sources, base_name, nested, object_name, pa
 use crate::commands::stack::cluster::Cluster;
 
 /// The label of a secret that was made from a mounted file. Its value is the key of the source.
-pub(crate) const SOURCE_LABEL: &str = "shoal.stack.source";
+pub(crate) const SOURCE_LABEL: &str = shoal_protocol::labels::table::SOURCE.name;
 
 /// The reason why a source cannot be mounted.
 #[derive(Debug, thiserror::Error)]

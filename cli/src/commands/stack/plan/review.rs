@@ -28,10 +28,16 @@ pub(crate) fn request(plan: &Plan, cluster: &Cluster) -> PlanRequest {
         ..PlanRequest::default()
     };
     for (kind, body) in &plan.new_files {
-        match kind {
-            Kind::Secret => request.new_secrets.push(body.name.clone()),
-            Kind::Config | Kind::Network => request.new_configs.push(body.name.clone()),
-        }
+        let (names, sizes) = match kind {
+            Kind::Secret => (&mut request.new_secrets, &mut request.secret_sizes),
+            Kind::Config | Kind::Network => (&mut request.new_configs, &mut request.config_sizes),
+        };
+        let base64 = body.data.as_deref().unwrap_or_default();
+        names.push(body.name.clone());
+        sizes.insert(
+            body.name.clone(),
+            (base64.trim_end_matches('=').len() * 3 / 4).max(1),
+        );
     }
 
     for step in &plan.services {

@@ -26,7 +26,7 @@ mod rebalance;
 mod release;
 mod schedules;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod tls;
 mod updates;
 mod volumes;

@@ -22,6 +22,7 @@ use super::{PlannedWrite, WriteVersion, missing_object, not_found};
 use crate::network::allocator;
 use crate::network::overlay::standalone;
 use crate::state::store::Store;
+use crate::storage::history::{self, StackFile};
 
 /// Upper bound on the objects of one kind. Further ones are refused.
 pub const OBJECTS_MAX: usize = 10_000;
@@ -63,7 +64,7 @@ pub(super) fn create(
         ),
         None => (data.to_vec(), Vec::new()),
     };
-    check_limits(kind, data.len(), store)?;
+    let dropped = make_room(kind, data.len(), store)?;
 
     // Only secrets are encrypted.
     let key_generation = if kind == Kind::Secret {
@@ -80,7 +81,20 @@ pub(super) fn create(
         spec: spec.to_owned(),
     };
     let value = Value::Object(Object { head, data });
-    Ok(PlannedWrite::one(key, Some(value), at.index).with_warnings(warnings))
+    let mut planned = PlannedWrite::one(key, Some(value), at.index).with_warnings(warnings);
+
+    for file in dropped {
+        planned
+            .changes
+            .push((Key::Object(file.kind, file.id), None));
+        if let Some(number) = file.revision() {
+            planned.written.warnings.push(format!(
+                "revision {number} of stack {} is dropped to make room for new files",
+                file.stack
+            ));
+        }
+    }
+    Ok(planned)
 }
 
 /// Validates the spec and the data of a new object. Returns its name and, for a network, the parsed spec.
@@ -190,7 +204,8 @@ fn settings(store: &Store) -> Result<&ClusterSettings, WriteError> {
     }
 }
 
-fn check_limits(kind: Kind, bytes: usize, store: &Store) -> Result<(), WriteError> {
+/// Returns the history that has to be dropped for a new object. Fails if the object would still exceed a limit.
+fn make_room(kind: Kind, bytes: usize, store: &Store) -> Result<Vec<StackFile>, WriteError> {
     if store.objects(kind).count() >= OBJECTS_MAX {
         let kind = kind.name();
         return Err(WriteError::Precondition(format!(
@@ -203,13 +218,19 @@ fn check_limits(kind: Kind, bytes: usize, store: &Store) -> Result<(), WriteErro
         .flat_map(|kind| store.objects(*kind))
         .map(|(_, _, bytes)| bytes)
         .sum();
-    if used.saturating_add(bytes) > DATA_BYTES_TOTAL_MAX {
-        return Err(WriteError::Precondition(format!(
+    let missing = used
+        .saturating_add(bytes)
+        .saturating_sub(DATA_BYTES_TOTAL_MAX);
+    if missing == 0 {
+        return Ok(Vec::new());
+    }
+
+    history::make_room(store, missing).ok_or_else(|| {
+        WriteError::Precondition(format!(
             "secrets and configs use {used} bytes in total, and {bytes} more would exceed the limit of \
              {DATA_BYTES_TOTAL_MAX}: remove some"
-        )));
-    }
-    Ok(())
+        ))
+    })
 }
 
 /// Validates and plans the replacement of an object's labels.

@@ -12,7 +12,7 @@ const TWO: NodeId = NodeId(2);
 const FIRST: u64 = 2;
 
 /// Executes a write while all nodes are up. Returns the index that the object got.
-pub(super) fn apply_write(store: &mut Store, write: &Write) -> Result<u64, String> {
+pub(crate) fn apply_write(store: &mut Store, write: &Write) -> Result<u64, String> {
     carry_out_without(&[], store, write)
 }
 

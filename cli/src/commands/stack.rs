@@ -35,6 +35,7 @@ mod selection;
 mod services;
 #[cfg(test)]
 mod testing;
+mod unchanged_files;
 mod wait;
 
 use std::collections::BTreeMap;

@@ -124,12 +124,8 @@ pub trait SwarmBackend {
     /// Encrypts the data of a new secret, or registry credentials, so that they can be written. Fails on workers.
     async fn seal(&self, purpose: Purpose, data: Zeroizing<Vec<u8>>) -> Result<Sealed, WriteError>;
 
-    /// Returns true if the secret `id` has exactly this data. Fails on workers.
-    async fn secret_equals(
-        &self,
-        id: ObjectId,
-        data: Zeroizing<Vec<u8>>,
-    ) -> Result<bool, WriteError>;
+    /// Returns true if the data of a secret has this SHA-256 digest. Fails on workers.
+    async fn secret_has_digest(&self, id: ObjectId, digest: [u8; 32]) -> Result<bool, WriteError>;
 
     /// Creates a new cluster with this node as its only member.
     async fn init(&self, options: InitOptions) -> Result<(), ApiError>;

@@ -5,8 +5,8 @@ use axum::extract::DefaultBodyLimit;
 use axum::routing::{get, post};
 use shoal_identity::BACKUP_BYTES_MAX;
 
-use crate::swarm::nodes;
 use crate::swarm::services::{release, resolve_image};
+use crate::swarm::{nodes, secrets_configs};
 use crate::{Api, logs};
 
 pub(crate) mod built_images;
@@ -49,6 +49,10 @@ pub(super) fn routes(api: &Api) -> Router<Api> {
         .route("/shoal/routes/ca", get(http_routes::private_root))
         .route("/shoal/routes/check", post(http_routes::check))
         .route("/shoal/routes/renew", post(http_routes::renew))
+        .route(
+            "/shoal/secrets/{id}/compare",
+            post(secrets_configs::compare),
+        )
         .route("/shoal/status", get(status::status))
         .route("/shoal/status/if-lost", get(node_loss::if_lost))
         .route("/shoal/inventory", get(node_loss::inventory))

@@ -12,7 +12,7 @@ mod lookup;
 mod networks;
 pub(crate) mod nodes;
 mod read_your_writes;
-mod secrets_configs;
+pub(crate) mod secrets_configs;
 pub(crate) mod services;
 mod tasks;
 

@@ -403,13 +403,9 @@ impl SwarmBackend for NodeBackend {
             .await
     }
 
-    async fn secret_equals(
-        &self,
-        id: ObjectId,
-        data: Zeroizing<Vec<u8>>,
-    ) -> Result<bool, WriteError> {
+    async fn secret_has_digest(&self, id: ObjectId, digest: [u8; 32]) -> Result<bool, WriteError> {
         self.event_loop
-            .read_member(move |member| member.secret_equals(id, &data))
+            .read_member(move |member| member.secret_has_digest(id, digest))
             .await
     }
 

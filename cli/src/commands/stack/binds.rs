@@ -12,7 +12,7 @@ use base64::engine::general_purpose::STANDARD;
 use shoal_compose::{NAMESPACE_LABEL, Stack};
 use shoal_protocol::Level;
 use shoal_protocol::docker_api::{FileBody, NodeChoice, NodeRequest};
-use shoal_protocol::object::{DATA_BYTES_LIMIT, TEMPLATE_DRIVER, Templating};
+use shoal_protocol::object::{TEMPLATE_DRIVER, Templating};
 use shoal_protocol::spec::mount::{MountKind, TmpfsOptions, VolumeOptions, clean_path};
 use shoal_protocol::spec::{
     FileTarget, Mount, SecretReference, ServiceSpec, node_loss, sent_files, volume_sharing,
@@ -20,7 +20,6 @@ use shoal_protocol::spec::{
 
 use super::cluster::Cluster;
 use super::remarks::Remarks;
-use super::suffixed_name;
 
 mod archive;
 mod explain;
@@ -145,8 +144,19 @@ pub(super) fn read_sources(stack: &Stack, cluster: &Cluster) -> Sources {
             continue;
         }
         let packed = archive::pack(&sources[path], &sources).map_err(|error| error.to_string());
+        let groups = match &packed {
+            Ok(whole)
+                if whole.len() > archive::UNGROUPED_BYTES_MAX
+                    && cluster.has_level(Level::RELEASES) =>
+            {
+                archive::pack_groups(&sources[path], &sources).unwrap_or_default()
+            }
+            Ok(_) | Err(_) => Vec::new(),
+        };
+
         if let Some(source) = sources.get_mut(path) {
             source.archive = Some(packed);
+            source.groups = groups;
         }
     }
     sources
@@ -404,14 +414,8 @@ impl Rewriter<'_> {
     fn add_archive(&mut self, spec: &mut ServiceSpec, source: &Source) {
         let archive = object_name(self.stack, &source.key);
         let references = &mut spec.task_template.container_spec.secrets;
-        // The limit on a secret's size is exclusive.
-        let parts = source
-            .packed()
-            .unwrap_or_default()
-            .chunks(DATA_BYTES_LIMIT - 1);
 
-        for (number, part) in (1..).zip(parts) {
-            let name = suffixed_name(&archive, &format!(".part{number}"));
+        for (number, (name, part)) in (1..).zip(source.parts(self.stack)) {
             if references
                 .iter()
                 .any(|reference| reference.secret_name == name)

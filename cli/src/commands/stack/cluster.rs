@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde_json::{Value, json};
+use serde_json::json;
 use shoal_protocol::docker_api::{
-    File, FileBody, KnownError, KnownVolume, Network, Node, NodeChoice, NodePaths, NodeRequest,
-    NodeVolumes, PathStatus, PlanRequest, PlanReview, Service, Task, Upgrade,
+    File, KnownVolume, Network, Node, NodeChoice, NodePaths, NodeRequest, NodeVolumes, PathStatus,
+    PlanRequest, PlanReview, Service, Task, Upgrade,
 };
 use shoal_protocol::spec::ServiceSpec;
 use shoal_protocol::{Kind, Level, TaskState};
@@ -286,40 +286,6 @@ pub(super) async fn review(
 ) -> Result<Option<PlanReview>, CliError> {
     let response = client.post("/shoal/plan", request).await;
     or_default_if_unsupported(response.map(Some))
-}
-
-/// Returns true if a stored secret or config has the data of `wanted`.
-///
-/// The daemon never returns a secret, and a digest in its name or labels would let readers guess a password. But the
-/// daemon compares the data of an update before it checks the version, so an update of version 0 reveals whether the
-/// data is equal, and never succeeds.
-pub(super) async fn has_data(
-    client: &Client,
-    stored: &File,
-    wanted: &FileBody,
-) -> Result<bool, CliError> {
-    // A config is returned with its data.
-    if stored.spec.data.is_some() {
-        return Ok(stored.spec.data == wanted.data);
-    }
-
-    let body = FileBody {
-        data: wanted.data.clone(),
-        ..stored.spec.clone()
-    };
-    let path = format!("/secrets/{}/update?version=0", escape(&stored.id));
-    let Err(error) = client.post::<_, Value>(&path, &body).await else {
-        return Ok(true);
-    };
-
-    match error.known() {
-        Some(KnownError::OutOfSequence) => Ok(true),
-        Some(KnownError::ImmutableData) => Ok(false),
-        Some(_) | None => Err(CliError::Failed(format!(
-            "failed to compare secret {}: {error}",
-            body.name
-        ))),
-    }
 }
 
 /// Treats a route that an older daemon lacks as one with an empty response.

@@ -10,12 +10,11 @@ use super::files::FileArgs;
 use super::images::{self, ResolveImage};
 use super::lock::{Lock, Purpose};
 use super::plan::deployment::{self, Options};
-use super::plan::versions::{self, Versions};
 use super::plan::{Plan, review, volumes};
 use super::selection::{self, Selection};
 use super::{
     anonymous_volumes, binds, build, discovery, git, migrate_data, migrations, of_stack, renames,
-    rollback, stack_name,
+    rollback, stack_name, unchanged_files,
 };
 use crate::client::Client;
 use crate::error::CliError;
@@ -251,7 +250,19 @@ async fn draft_plan(
     let renames = renames::label(&mut stack, cluster, options.prunes || options.migrates);
     let volume_remarks = anonymous_volumes::name(&mut stack, cluster);
 
-    let sources = binds::read_sources(&stack, cluster);
+    let mut sources = binds::read_sources(&stack, cluster);
+    for source in sources
+        .values_mut()
+        .filter(|source| !source.groups.is_empty())
+    {
+        // Files that 0.5 has sent keep their form until they change, so that an upgrade replaces no task.
+        if unchanged_files::are_current(client, cluster, &source.ungrouped_parts(&stack.name))
+            .await?
+        {
+            source.groups.clear();
+        }
+    }
+
     let paths = binds::host_paths(&stack, &sources, cluster);
     let mut specs = stack.services.iter().map(|service| &service.spec);
     if !paths.is_empty() || specs.any(|spec| volumes::external(spec).next().is_some()) {
@@ -266,39 +277,7 @@ async fn draft_plan(
         .place(&mut stack, &choices, cluster)
         .map_err(|error| CliError::Failed(error.to_string()))?;
     binds.remarks.extend(volume_remarks);
-    compare_files(client, &stack, cluster).await?;
+    unchanged_files::find(client, &stack, cluster).await?;
 
     Ok(deployment::plan(stack, binds, &renames, options, cluster)?)
-}
-
-/// Finds the stored versions of secrets and configs that have the data of the stack's files.
-async fn compare_files(
-    client: &Client,
-    stack: &Stack,
-    cluster: &mut Cluster,
-) -> Result<(), CliError> {
-    let used = stack
-        .services
-        .iter()
-        .flat_map(|service| &service.spec.task_template.container_spec.configs);
-    let names = used
-        .map(|config| &*config.config_name)
-        .chain(stack.configs.iter().map(|config| &*config.name));
-    cluster.read_configs(client, names.collect()).await?;
-
-    let versions = Versions::new(cluster);
-    let mut unchanged = Vec::new();
-    for (kind, wanted) in versions::defined(stack) {
-        // A plan reuses the newest matching version. Older ones are skipped, as each secret costs a request.
-        for stored in versions.of(kind, &wanted.name).iter().rev() {
-            if !cluster.dropped_files.contains(&stored.id)
-                && cluster::has_data(client, stored, wanted).await?
-            {
-                unchanged.push(stored.id.clone());
-                break;
-            }
-        }
-    }
-    cluster.unchanged_files = unchanged.into_iter().collect();
-    Ok(())
 }

@@ -9,6 +9,7 @@ use base64::engine::general_purpose::STANDARD;
 use base64::{DecodeError, Engine as _};
 use serde::Deserialize;
 use serde_json::Value;
+use sha2::{Digest, Sha256};
 use shoal_protocol::docker_api::{Created, KnownError};
 use shoal_protocol::object::{self, FileSpec, Kind};
 use shoal_protocol::spec::templates;
@@ -149,7 +150,11 @@ async fn update(
     let is_same = FileSpec::read(&spec)?.name == object.head.name
         && match (data, kind) {
             (None, _) => true,
-            (Some(data), Kind::Secret) => api.backend.secret_equals(object.id, data).await?,
+            (Some(data), Kind::Secret) => {
+                api.backend
+                    .secret_has_digest(object.id, Sha256::digest(&*data).into())
+                    .await?
+            }
             (Some(data), Kind::Config | Kind::Network) => object.data == *data,
         };
     if !is_same {
@@ -165,6 +170,30 @@ async fn update(
     let written = api.backend.write(write).await?;
     api.wait_for_object(kind, object.id, written.index).await;
     Ok(StatusCode::OK)
+}
+
+#[derive(Deserialize)]
+struct Comparison {
+    #[serde(rename = "SHA256")]
+    sha256: String,
+}
+
+/// `POST /shoal/secrets/{id}/compare`: reports whether a secret has a digest, which saves a client the upload of its
+/// data. The digest is never returned, as it would let a reader guess a password.
+pub(crate) async fn compare(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+    body: String,
+) -> Result<Json<bool>, ApiError> {
+    let comparison: Comparison = query::json_body(&body)?;
+    let mut digest = [0; 32];
+    hex::decode_to_slice(comparison.sha256, &mut digest)
+        .map_err(|_| ApiError::invalid("SHA256 must be 64 hexadecimal digits"))?;
+
+    let secret = api.object(Kind::Secret, &name).await?;
+    Ok(Json(
+        api.backend.secret_has_digest(secret.id, digest).await?,
+    ))
 }
 
 async fn remove(

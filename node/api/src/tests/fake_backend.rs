@@ -1,5 +1,6 @@
 //! How the fake node answers the calls of the API.
 
+use sha2::{Digest, Sha256};
 use shoal_protocol::http::{CheckRequest, CheckResult};
 
 use super::*;
@@ -195,18 +196,15 @@ impl SwarmBackend for FakeBackend {
         })
     }
 
-    async fn secret_equals(
-        &self,
-        id: ObjectId,
-        data: Zeroizing<Vec<u8>>,
-    ) -> Result<bool, WriteError> {
+    async fn secret_has_digest(&self, id: ObjectId, digest: [u8; 32]) -> Result<bool, WriteError> {
         let stored = self
             .store
             .lock()
             .object_with_data(Kind::Secret, id)
             .unwrap()
             .data;
-        Ok(stored == self.seal(id.into(), data).await?.data)
+        let plain = Vec::from_iter(stored[object::SEAL_BYTES..].iter().map(|byte| byte ^ 0x55));
+        Ok(Sha256::digest(plain)[..] == digest)
     }
 
     async fn init(&self, options: InitOptions) -> Result<(), ApiError> {

@@ -3,6 +3,7 @@
 //! [`secret_access`] decides what a task may read. The manager that decrypts the data enforces that, even for its own
 //! tasks.
 
+use sha2::{Digest, Sha256};
 use shoal_control::core::{AccessError, secret_access};
 use shoal_control::storage::images::spares::Keepers;
 use shoal_identity::{IdentityError, Purpose, open_secret, seal_secret};
@@ -282,17 +283,17 @@ impl Member {
         Ok(Some(resealed))
     }
 
-    /// Returns true if a secret has exactly this data.
-    pub(in crate::runtime) fn secret_equals(
+    /// Returns true if the data of a secret has this SHA-256 digest. Fails on workers.
+    pub(in crate::runtime) fn secret_has_digest(
         &self,
         id: ObjectId,
-        data: &[u8],
+        digest: [u8; 32],
     ) -> Result<bool, WriteError> {
         self.ensure_can_decrypt()?;
         let decrypted = self
             .decrypt_secret(id)
             .map_err(|error| WriteError::Precondition(error.to_string()))?;
-        Ok(decrypted.as_slice() == data)
+        Ok(Sha256::digest(decrypted.as_slice())[..] == digest)
     }
 
     pub(in crate::runtime) fn ensure_can_decrypt(&self) -> Result<(), WriteError> {

@@ -68,6 +68,8 @@ pub(crate) struct Source {
     /// The same as an archive, or the reason why it is too large for one. `None` for data, and while some nodes cannot
     /// unpack archives.
     pub(crate) archive: Option<Result<Vec<u8>, String>>,
+    /// The archives that replace a large one, each with a group of its files.
+    pub(crate) groups: Vec<Vec<u8>>,
 }
 
 /// What the client has at a source.
@@ -105,6 +107,7 @@ pub(crate) fn sources(stack: &Stack) -> Sources {
                 is_writable: false,
                 local: Ok(Vec::new()),
                 archive: None,
+                groups: Vec::new(),
             };
             let source = sources.entry(path).or_insert(new);
             source.is_writable |= !bind.read_only;

@@ -86,7 +86,7 @@ impl<'a> Versions<'a> {
     }
 
     /// Returns the version that its own stack uses, or else the newest.
-    fn current(&self, kind: Kind, name: &'a str) -> Option<&'a File> {
+    pub(crate) fn current(&self, kind: Kind, name: &'a str) -> Option<&'a File> {
         // Among equal keys, `max_by_key` returns the last, which is the newest version.
         self.of(kind, name).iter().copied().max_by_key(|file| {
             let stack = file.spec.labels.get(NAMESPACE_LABEL);

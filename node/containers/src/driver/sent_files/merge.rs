@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-use flate2::read::GzDecoder;
+use flate2::read::MultiGzDecoder;
 use rustix::fs::{FileType, Stat};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -90,7 +90,10 @@ fn read_record(root: &Directory) -> io::Result<Listing> {
 }
 
 fn open(archive: &[u8]) -> tar::Archive<impl Read> {
-    tar::Archive::new(GzDecoder::new(archive).take(UNPACKED_BYTES_MAX + HEADER_BYTES_MAX))
+    let plain = MultiGzDecoder::new(archive).take(UNPACKED_BYTES_MAX + HEADER_BYTES_MAX);
+    let mut series = tar::Archive::new(plain);
+    series.set_ignore_zeros(true); // zeros end each archive of a series
+    series
 }
 
 /// Checks an archive and lists its entries.

@@ -167,6 +167,9 @@ pub const ENDPOINTS: &[Endpoint] = &[
             json!({"Writes": [{"Name": "a", "Spec": spec}], "NewSecrets": ["a"]}),
         )
     }),
+    node("POST", "/shoal/secrets/{id}/compare", |_| {
+        body(VOLUMES, json!({"SHA256": "0".repeat(64)}))
+    }),
     node("POST", "/shoal/plan/nodes", |_| {
         let spec = json!({"Name": "a", "TaskTemplate": {"ContainerSpec": {"Image": "a"}}});
         body(

@@ -225,8 +225,8 @@ pub struct Config {
     #[arg(long, env = "SHOALD_RESERVED_MEMORY", value_name = "SIZE", value_parser = memory_reserve)]
     pub reserved_memory: Option<Bytes>,
 
-    /// How long to keep an image that no container or service needs, such as 168h; 'off' keeps it forever
-    /// (without Docker Engine)
+    /// How long to keep an image that no container, service or stored revision needs, such as 168h; 'off' keeps it
+    /// forever
     #[arg(
         long,
         env = "SHOALD_IMAGE_RETENTION",
@@ -240,7 +240,8 @@ pub struct Config {
         value_parser = clap::value_parser!(u64).range(0..=99))]
     pub image_min_free: u64,
 
-    /// Also remove unused images that were loaded from archives, although they may be in no registry
+    /// Also remove unused images that were loaded from archives, although they may be in no registry (without Docker
+    /// Engine)
     #[arg(long, env = "SHOALD_IMAGE_REMOVE_LOADED", value_name = "BOOL", default_value_t = false,
         action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true",
         value_parser = clap::builder::BoolishValueParser::new())]
@@ -652,6 +653,7 @@ impl Config {
             retention: self.image_retention.0,
             free_percent: self.image_min_free,
             removes_loaded: self.image_remove_loaded,
+            demand: None,
         }
     }
 
@@ -798,6 +800,7 @@ mod tests {
             retention: Some(Duration::from_secs(604_800)),
             free_percent: 10,
             removes_loaded: false,
+            demand: None,
         };
         assert_eq!(rules(&[]), week);
         for never in ["off", "0", "0s"] {

@@ -19,6 +19,7 @@ use bollard::query_parameters::{
 use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
 use parking_lot::{Mutex, MutexGuard};
 use rustix::fs::{AtFlags, OFlags, statat};
+use shoal_control::storage::images::{GcPolicy, Wanted};
 use shoal_control::task::health::HealthStatus;
 use shoal_control::task::plan::{
     LABEL_CLUSTER, LABEL_NETWORKS, LABEL_NODE, LABEL_SERVICE, LABEL_SLOT, LABEL_TASK, networks,
@@ -34,6 +35,7 @@ use shoal_protocol::{ClusterId, NodeId, TaskId};
 use tokio::io::AsyncRead;
 use tokio::sync::OnceCell;
 
+use crate::disk_space;
 use crate::driver::image_volumes;
 use crate::driver::standalone::StandaloneContainers;
 use crate::driver::volumes::Volumes;
@@ -54,6 +56,7 @@ mod errors;
 mod find_program;
 mod health;
 mod image;
+mod image_gc;
 mod inspect;
 mod isolation;
 mod logs;
@@ -114,6 +117,8 @@ pub struct DockerDriver {
     processes: Mutex<BTreeMap<TaskId, File>>,
     /// Held while networks are created in the engine.
     network_lock: tokio::sync::Mutex<()>,
+    /// Held while the record of shoal's own images is changed.
+    image_lock: tokio::sync::Mutex<()>,
     node_bridge: OnceCell<NodeBridge>,
     volume_directory: OnceLock<PathBuf>,
 }
@@ -138,6 +143,7 @@ impl DockerDriver {
             containers: Mutex::default(),
             processes: Mutex::default(),
             network_lock: tokio::sync::Mutex::default(),
+            image_lock: tokio::sync::Mutex::default(),
             node_bridge: OnceCell::new(),
         })
     }
@@ -440,13 +446,9 @@ impl Driver for DockerDriver {
         auth: Option<&RegistryAuth>,
         arrived: &PullProgress,
     ) -> Result<(), DriverError> {
-        image::pull(
-            &self.long_timeout,
-            image,
-            auth,
-            &self.config.hostname,
-            arrived,
-        )
+        disk_space::for_pull(&self.check().await?, || {
+            self.pull_and_record(image, auth, arrived)
+        })
         .await
     }
 
@@ -601,11 +603,24 @@ impl Driver for DockerDriver {
         &self,
         archive: &mut (dyn AsyncRead + Send + Unpin),
     ) -> Result<Vec<String>, DriverError> {
-        image::load(&self.long_timeout, archive).await
+        let directory = self.check().await?;
+        let mut archive = disk_space::for_archive(&directory, archive);
+        let loaded = image::load(&self.long_timeout, &mut archive).await;
+
+        disk_space::after_new_image(&directory, loaded.as_ref().err()).await;
+        loaded
     }
 
     async fn images(&self) -> Result<Vec<ImageInfo>, DriverError> {
         image::list(&self.docker).await
+    }
+
+    async fn remove_unused_images(
+        &self,
+        wanted: &Wanted,
+        policy: GcPolicy,
+    ) -> Result<(), DriverError> {
+        self.collect_garbage(wanted, policy).await
     }
 
     async fn remove_image(&self, image: &str, force: bool) -> Result<RemovedImage, DriverError> {

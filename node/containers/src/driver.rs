@@ -12,6 +12,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use serde::{Deserialize, Serialize};
+use shoal_control::storage::images::{GcPolicy, Wanted};
 use shoal_control::task::health::HealthStatus;
 use shoal_control::task::lifecycle::ellipsize;
 use shoal_control::task::{ContainerPlan, FoundContainer, Running};
@@ -453,6 +454,16 @@ pub trait Driver: Send + Sync + 'static {
     /// Removes an image by reference or ID. Fails if a container uses it, unless `force` is set and all such containers
     /// have stopped.
     async fn remove_image(&self, image: &str, force: bool) -> Result<RemovedImage, DriverError>;
+
+    /// Removes the unused images that shoal has pulled or built, by `policy`. Pulls and container creation continue in
+    /// the meantime.
+    async fn remove_unused_images(
+        &self,
+        _wanted: &Wanted,
+        _policy: GcPolicy,
+    ) -> Result<(), DriverError> {
+        Ok(())
+    }
 
     /// Removes all containers of this node and everything that the driver set up on the machine, because the node
     /// is leaving its cluster. Images are kept.

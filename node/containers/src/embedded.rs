@@ -16,6 +16,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use futures::stream::{BoxStream, StreamExt};
 use parking_lot::Mutex;
+use shoal_control::storage::images::{GcPolicy, Wanted};
 use shoal_control::task::health::HealthStatus;
 use shoal_control::task::{ContainerPlan, FoundContainer, FoundState, Running};
 use shoal_protocol::TaskId;
@@ -525,6 +526,14 @@ impl Driver for EmbeddedDriver {
 
     async fn images(&self) -> Result<Vec<ImageInfo>, DriverError> {
         Ok(self.storage.images())
+    }
+
+    async fn remove_unused_images(
+        &self,
+        wanted: &Wanted,
+        policy: GcPolicy,
+    ) -> Result<(), DriverError> {
+        self.storage.collect_garbage(wanted, policy).await
     }
 
     async fn remove_image(&self, image: &str, force: bool) -> Result<RemovedImage, DriverError> {

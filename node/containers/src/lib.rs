@@ -4,6 +4,7 @@
 pub mod clock;
 #[cfg(any(test, feature = "testing"))]
 pub mod conformance;
+pub mod disk_space;
 pub mod docker;
 pub mod driver;
 pub mod embedded;

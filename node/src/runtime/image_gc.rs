@@ -1,14 +1,14 @@
 //! Garbage collection of unused images, by the rules in [`shoal_control::storage::images`].
 //!
-//! It skips the images of a Docker Engine and those of a node outside a cluster, because it cannot tell which of them
-//! are needed.
+//! It runs periodically, and on [request](shoal_containers::disk_space). Nothing is removed while the node is outside a
+//! cluster, has no quorum or cannot read a service, because it then cannot tell which images are needed.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_containers::driver::inventory::Inventory;
-use shoal_control::storage::images::{GcPolicy, ServiceImages};
+use shoal_containers::disk_space;
+use shoal_containers::driver::Driver;
+use shoal_control::storage::images::{GcPolicy, ServiceImages, Wanted};
 
 use super::clock;
 use super::command::LoopHandle;
@@ -17,61 +17,62 @@ use super::command::LoopHandle;
 const INTERVAL_MAX: Duration = Duration::from_secs(30);
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
 
-/// Spawns the garbage collector, unless the rules keep all images.
-pub(super) fn spawn(event_loop: LoopHandle, rules: GcPolicy) {
-    if rules.is_disabled() {
+/// The images to keep, with the records that they were read from. Parsing all revisions is too slow for each collection.
+#[derive(Default)]
+struct Cache {
+    source: ServiceImages,
+    wanted: Wanted,
+}
+
+/// Spawns the garbage collector, unless the policy keeps all images.
+pub(super) fn spawn(event_loop: LoopHandle, policy: GcPolicy) {
+    let Some(mut requests) = disk_space::requests().filter(|_| !policy.is_disabled()) else {
         return;
-    }
-    let interval = rules.retention.map_or(INTERVAL_MAX, |retention| {
+    };
+    let interval = policy.retention.map_or(INTERVAL_MAX, |retention| {
         (retention / 4).clamp(INTERVAL_MIN, INTERVAL_MAX)
     });
 
     tokio::spawn(async move {
+        let mut cache = Cache::default();
         loop {
-            // Disk pressure cuts the interval short, but never below the minimum, so that the loop cannot spin.
-            tokio::time::sleep(INTERVAL_MIN).await;
-            let disk_pressure = wait_for_disk_pressure(&event_loop, rules);
-            let _ = tokio::time::timeout(interval - INTERVAL_MIN, disk_pressure).await;
-
-            let Some((inventory, images)) = needed_images(&event_loop).await else {
+            let request = tokio::time::timeout(interval, requests.recv()).await;
+            let request = request.ok().flatten().unwrap_or_default();
+            let Some(driver) = cache.refresh(&event_loop).await else {
                 continue;
             };
-            if let Err(error) = inventory.remove_unused(images, rules).await {
+
+            let policy = GcPolicy {
+                demand: request.demand,
+                ..policy
+            };
+            if let Err(error) = driver.remove_unused_images(&cache.wanted, policy).await {
                 tracing::warn!(%error, "failed to remove unused images; retrying");
             }
         }
     });
 }
 
-/// Completes when pulls have filled the disk, so that the next collection runs early.
-async fn wait_for_disk_pressure(event_loop: &LoopHandle, rules: GcPolicy) {
-    match event_loop
-        .read_member(|member| Ok(member.shells().driver.inventory()))
-        .await
-    {
-        Ok(Some(inventory)) => inventory.await_low_disk_space(rules).await,
-        Ok(None) | Err(_) => std::future::pending().await,
-    }
-}
+impl Cache {
+    /// Updates the images to keep, and returns the driver. Returns `None` if this node's state may be stale.
+    async fn refresh(&mut self, event_loop: &LoopHandle) -> Option<Arc<dyn Driver>> {
+        let found = event_loop.read_member(|member| {
+            let control = member.control();
+            if !control.has_quorum(clock::now().time) {
+                return Ok(None);
+            }
+            Ok(ServiceImages::from_store(control.store())
+                .map(|images| (member.shells().driver, images)))
+        });
+        let (driver, source) = found.await.ok()??;
 
-/// Returns the image store and the images that services need. Returns `None` if a Docker Engine stores the images, or
-/// if this node's state may be stale.
-async fn needed_images(event_loop: &LoopHandle) -> Option<(Arc<dyn Inventory>, BTreeSet<String>)> {
-    let found = event_loop.read_member(|member| {
-        let control = member.control();
-        let Some(inventory) = member.shells().driver.inventory() else {
-            return Ok(None);
-        };
-        if !control.has_quorum(clock::now().time) {
-            return Ok(None);
+        if source != self.source {
+            let images = source.clone();
+            self.wanted = tokio::task::spawn_blocking(|| images.references())
+                .await
+                .ok()?;
+            self.source = source;
         }
-        Ok(ServiceImages::from_store(control.store()).map(|images| (inventory, images)))
-    });
-    let (inventory, images) = found.await.ok()??;
-
-    // A cluster may have thousands of services, whose specs take a while to parse.
-    let references = tokio::task::spawn_blocking(|| images.references())
-        .await
-        .ok()?;
-    Some((inventory, references))
+        Some(driver)
+    }
 }

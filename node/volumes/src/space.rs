@@ -4,6 +4,7 @@ use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::StatVfs;
+use shoal_containers::disk_space;
 use shoal_protocol::units::human_size;
 
 use crate::error::{Context, VolumeError};
@@ -35,8 +36,18 @@ pub(crate) fn is_short(path: &Path) -> bool {
     })
 }
 
-/// Fails if writing `bytes` below `path` would cut into the reserve.
+/// Has old images removed if writing `bytes` below `path` would cut into the reserve. Blocks meanwhile.
+fn make_room(path: &Path, bytes: u64) -> io::Result<()> {
+    let space = rustix::fs::statvfs(path).context("find the free space of", path)?;
+    let (_, reserve) = free_and_reserve(&space);
+    disk_space::make_room(path, reserve.saturating_add(bytes));
+    Ok(())
+}
+
+/// Fails if writing `bytes` below `path` would cut into the reserve, even without old images.
 pub(crate) fn check(path: &Path, bytes: u64) -> io::Result<()> {
+    make_room(path, bytes)?;
+
     let space = rustix::fs::statvfs(path).context("find the free space of", path)?;
     let (free, reserve) = free_and_reserve(&space);
     let reason = if free < reserve.saturating_add(bytes) {
@@ -102,6 +113,7 @@ pub(crate) struct Guarded<'a, T> {
     stream: T,
     volume: &'a Path,
     unchecked: usize,
+    check: fn(&Path, u64) -> io::Result<()>,
 }
 
 impl<'a, T> Guarded<'a, T> {
@@ -110,13 +122,22 @@ impl<'a, T> Guarded<'a, T> {
             stream,
             volume,
             unchecked: 0,
+            check,
+        }
+    }
+
+    /// Returns a stream for the data of a service, which may use the reserve once no old image is left.
+    pub(crate) fn with_reserve(stream: T, volume: &'a Path) -> Self {
+        Self {
+            check: make_room,
+            ..Self::new(stream, volume)
         }
     }
 
     fn count(&mut self, bytes: usize) -> io::Result<usize> {
         self.unchecked += bytes;
         if self.unchecked >= CHECK_BYTES {
-            check(self.volume, std::mem::take(&mut self.unchecked) as u64)?;
+            (self.check)(self.volume, std::mem::take(&mut self.unchecked) as u64)?;
         }
         Ok(bytes)
     }

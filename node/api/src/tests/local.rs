@@ -16,7 +16,6 @@ use shoal_containers::driver::inventory::{
 use shoal_containers::driver::volumes::{
     VolumeInfo, VolumeRemoval, VolumeSettings, VolumeUser, Volumes,
 };
-use shoal_control::storage::images::GcPolicy;
 use shoal_control::task::ContainerPlan;
 use shoal_control::task::health::HealthStatus;
 use shoal_protocol::image::Reference;
@@ -261,12 +260,6 @@ impl Images for FakeInventory {
     async fn layer(&self, _: &str, _: shoal_protocol::NodeId) -> Option<TarStream> {
         None
     }
-
-    async fn remove_unused(&self, _: BTreeSet<String>, _: GcPolicy) -> Result<(), DriverError> {
-        Ok(())
-    }
-
-    async fn await_low_disk_space(&self, _: GcPolicy) {}
 
     async fn pull(&self, image: &str, auth: Option<&RegistryAuth>) -> Result<Pull, DriverError> {
         let layer = |stage| LayerState {

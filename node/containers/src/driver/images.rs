@@ -1,11 +1,8 @@
 //! The interface for the images and registries of the embedded driver. Docker Engine has its own API for that.
 
-use std::collections::BTreeSet;
-
 use async_trait::async_trait;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
-use shoal_control::storage::images::GcPolicy;
 pub use shoal_images::archive::TarStream;
 pub use shoal_images::registry::{
     Descriptor, InsecureRegistry, Mirror, PlatformName, RegistryError, RegistrySettings, Resolved,
@@ -31,17 +28,6 @@ pub struct Pull {
 /// Manages the images of a node, and talks to registries.
 #[async_trait]
 pub trait Images: Send + Sync {
-    /// Removes unused images according to `rules`. `wanted` are the references of images that services need. Pulls and
-    /// container creation continue in the meantime.
-    async fn remove_unused(
-        &self,
-        wanted: BTreeSet<String>,
-        rules: GcPolicy,
-    ) -> Result<(), DriverError>;
-
-    /// Waits until a pull has left less free space than `rules` require, or has filled the disk.
-    async fn await_low_disk_space(&self, rules: GcPolicy);
-
     /// Starts pulling an image at a user's request, with the user's credentials if there are any.
     async fn pull(&self, image: &str, auth: Option<&RegistryAuth>) -> Result<Pull, DriverError>;
 

@@ -11,6 +11,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
+use shoal_control::storage::images::{GcPolicy, Wanted};
 use shoal_control::task::health::HealthStatus;
 use shoal_control::task::{ContainerPlan, FoundContainer, Running};
 use shoal_protocol::TaskId;
@@ -434,6 +435,14 @@ impl Driver for InstrumentedDriver {
     async fn images(&self) -> Result<Vec<ImageInfo>, DriverError> {
         self.measure(Call::short("images"), None, None, self.driver.images())
             .await
+    }
+
+    async fn remove_unused_images(
+        &self,
+        wanted: &Wanted,
+        policy: GcPolicy,
+    ) -> Result<(), DriverError> {
+        self.driver.remove_unused_images(wanted, policy).await
     }
 
     async fn remove_image(&self, image: &str, force: bool) -> Result<RemovedImage, DriverError> {

@@ -9,7 +9,6 @@ use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
 use parking_lot::Mutex;
 use shoal_images::registry::RegistrySettings;
@@ -22,15 +21,13 @@ use tokio::sync::{OnceCell, watch};
 use super::bundle::{self, Bundle, BundleDir};
 use super::container::lifecycle::{RunState, read_state};
 use super::error::failed;
+use crate::disk_space;
 use crate::driver::images::LayerPeers;
 use crate::driver::{DriverError, ImageInfo, PullProgress, RemovedImage};
 
 mod images;
 mod inventory;
 mod volumes;
-
-/// How long a pull waits for garbage collection, which may not be running.
-const GC_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The images and volumes of a node, and the directory of its containers.
 pub struct Storage {
@@ -43,8 +40,6 @@ pub struct Storage {
     pub(super) usage_lock: tokio::sync::Mutex<()>,
     /// Images that tasks have requested since the last garbage collection. The next one spares them.
     requested: Mutex<BTreeSet<String>>,
-    /// Notified after each pull for a task. True while a pull waits for garbage collection because the disk is full.
-    needs_space: watch::Sender<bool>,
     /// Host name of the node, for messages.
     hostname: String,
 }
@@ -138,7 +133,6 @@ impl Storage {
             puller,
             usage_lock: tokio::sync::Mutex::new(()),
             requested: Mutex::default(),
-            needs_space: watch::Sender::new(false),
             hostname: hostname.to_owned(),
         })
     }
@@ -207,9 +201,19 @@ impl Storage {
         &self,
         archive: &mut (dyn AsyncRead + Send + Unpin),
     ) -> Result<Vec<String>, DriverError> {
-        self.store_archive(archive)
+        let layers = self.layer_directory();
+        let mut archive = disk_space::for_archive(&layers, archive);
+        let loaded = self
+            .store_archive(&mut archive)
             .await
-            .map_err(|error| error.or_full(&self.data_dir))
+            .map_err(|error| error.or_full(&self.data_dir));
+
+        disk_space::after_new_image(&layers, loaded.as_ref().err()).await;
+        loaded
+    }
+
+    fn layer_directory(&self) -> PathBuf {
+        self.data_dir.join("layers")
     }
 
     async fn store_archive(
@@ -245,25 +249,18 @@ impl Storage {
         .map_err(|error| self.image_error(error))
     }
 
-    /// Pulls an image for a task. If the disk is full, retries once after garbage collection.
+    /// Pulls an image for a task. If the disk is full, retries after garbage collection.
     pub(super) async fn pull_image(
         &self,
         image: &str,
         auth: Option<&RegistryAuth>,
         arrived: &PullProgress,
     ) -> Result<(), DriverError> {
-        let mut pulled = self.pull_once(image, auth, arrived).await;
-        if let Err(DriverError::Full { .. }) = pulled {
-            tracing::debug!(
-                image,
-                "disk is full; retrying the pull after garbage collection"
-            );
-            self.await_garbage_collection().await;
-            pulled = self.pull_once(image, auth, arrived).await;
-        }
-
+        let pulled = disk_space::for_pull(&self.layer_directory(), || {
+            self.pull_once(image, auth, arrived)
+        })
+        .await;
         self.mark_requested(image);
-        self.needs_space.send_modify(|_| ());
         pulled
     }
 
@@ -282,16 +279,6 @@ impl Storage {
             .map_err(self.pull_errors(image))
     }
 
-    /// Requests garbage collection for a full disk, and waits up to [`GC_TIMEOUT`] for it to finish.
-    async fn await_garbage_collection(&self) {
-        self.needs_space.send_replace(true);
-        let mut needs_space = self.needs_space.subscribe();
-        let collected = needs_space.wait_for(|needs| !needs);
-        if tokio::time::timeout(GC_TIMEOUT, collected).await.is_err() {
-            self.needs_space.send_replace(false);
-        }
-    }
-
     /// Pulls an image from other nodes. Returns true on success.
     pub(super) async fn pull_from_peers(
         &self,
@@ -299,14 +286,18 @@ impl Storage {
         tag: Option<&str>,
         arrived: &PullProgress,
     ) -> bool {
-        let (state, result) = self.puller.start_from_peers(pin, tag);
-        if let Err(error) = follow(state, result, arrived).await {
+        let pull = || async {
+            let (state, result) = self.puller.start_from_peers(pin, tag);
+            follow(state, result, arrived)
+                .await
+                .map_err(self.pull_errors(pin))
+        };
+        if let Err(error) = disk_space::for_pull(&self.layer_directory(), pull).await {
             tracing::debug!(image = pin, %error, "failed to pull an image from other nodes");
             return false;
         }
 
         self.mark_requested(pin);
-        self.needs_space.send_modify(|_| ());
         true
     }
 

@@ -6,23 +6,26 @@
 //! not come from a registry may exist nowhere else, so they are kept unless the policy allows their removal. Those that
 //! a deployment has built can be rebuilt, and count as pulled.
 //!
+//! The images of a stack's stored revisions do not expire. They are removed only for space, and after all others.
+//!
 //! This module does not know which images share layers. So it picks one image at a time, and the caller asks again with
 //! the new free space.
-//!
-//! The daemon collects every 30 s, and when a task's pull leaves little space. If a new image does not fit, all unused
-//! ones are removed. Nothing is removed while the node has no quorum or cannot read a service.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use shoal_protocol::WallTime;
 use shoal_protocol::spec::{ContainerSpec, ServiceSpec};
+use shoal_protocol::{Kind, WallTime};
 
+use super::history;
 use crate::state::store::Store;
 
 pub mod peers;
 pub mod spares;
+
+/// How long a built image waits for the deployment that has sent it.
+const DEPLOYMENT_MAX: Duration = Duration::from_secs(6 * 3600);
 
 /// The policy for image garbage collection.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -33,6 +36,50 @@ pub struct GcPolicy {
     pub free_percent: u64,
     /// True if images that did not come from a registry may be removed, too.
     pub removes_loaded: bool,
+    /// The space that a new image, a copy or a restore is waiting for.
+    pub demand: Option<Demand>,
+}
+
+/// A request for free disk space.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Demand {
+    /// The device number of the file system.
+    pub device: u64,
+    /// The bytes that should be free on it.
+    pub free: u64,
+}
+
+/// The images that a node keeps, by reference or by ID.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Wanted {
+    /// Those that services use, or would use after a plain rollback.
+    pub needed: BTreeSet<String>,
+    /// Those of the stored revisions of stacks.
+    pub in_history: BTreeSet<String>,
+}
+
+impl Wanted {
+    /// Replaces references by the IDs that `find` returns, and adds the images of `containers` as needed.
+    #[must_use]
+    pub fn resolve(
+        &self,
+        find: impl Fn(&str) -> Option<String>,
+        containers: impl IntoIterator<Item = String>,
+    ) -> Self {
+        Self {
+            needed: self
+                .needed
+                .iter()
+                .filter_map(|name| find(name))
+                .chain(containers)
+                .collect(),
+            in_history: self
+                .in_history
+                .iter()
+                .filter_map(|name| find(name))
+                .collect(),
+        }
+    }
 }
 
 /// How an image is used. All fields are zero for images that earlier versions stored.
@@ -53,6 +100,8 @@ pub struct Usage {
 /// The space on the disk that holds the images, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DiskSpace {
+    /// The device number of the file system.
+    pub device: u64,
     /// Free space.
     pub free: u64,
     /// The size of the disk.
@@ -74,6 +123,9 @@ pub struct ServiceImages {
     present: BTreeSet<String>,
     /// Specs that rollbacks return to, as JSON.
     previous: Vec<String>,
+    /// The data of the rollback records of stacks, and of their revisions.
+    rollbacks: Vec<Vec<u8>>,
+    revisions: Vec<Vec<u8>>,
 }
 
 impl GcPolicy {
@@ -82,25 +134,23 @@ impl GcPolicy {
         self.retention.is_none() && self.free_percent == 0
     }
 
-    /// Returns whether free space is below the threshold.
-    pub fn is_low_on_space(&self, space: DiskSpace) -> bool {
-        space.free_percent() < self.free_percent
-    }
-
-    /// Returns the policy to use after an image did not fit on the disk. Its size is not known before it is unpacked,
-    /// so all removable images are removed, unless the rule for free space is disabled.
-    pub fn when_full(self) -> Self {
-        Self {
-            free_percent: if self.free_percent == 0 { 0 } else { 100 },
-            ..self
-        }
+    /// Returns whether free space is below the threshold or the demand. A demand that the disk can never meet is ignored.
+    fn is_low_on_space(&self, space: DiskSpace) -> bool {
+        let is_demanded = self.demand.is_some_and(|demand| {
+            demand.device == space.device && space.free < demand.free && demand.free <= space.total
+        });
+        self.free_percent > 0 && (is_demanded || space.free_percent() < self.free_percent)
     }
 }
 
 impl Usage {
-    /// Reports whether the policy allows the image to be removed once it is unused.
-    fn is_removable(&self, policy: &GcPolicy) -> bool {
-        self.was_needed && (self.is_pulled || self.is_built || policy.removes_loaded)
+    /// Reports whether the policy allows the removal of the image, which has been unused for this time.
+    fn is_removable(&self, policy: &GcPolicy, unused: Duration) -> bool {
+        if self.is_built {
+            self.was_needed || unused >= DEPLOYMENT_MAX
+        } else {
+            self.was_needed && (self.is_pulled || policy.removes_loaded)
+        }
     }
 }
 
@@ -124,20 +174,37 @@ impl ServiceImages {
             images.present.extend(images_of(spec));
             images.previous.extend(service.previous_spec.clone());
         }
+        for config in history::stack_files(store, Kind::Config) {
+            if config.is_rollback_record() {
+                images.rollbacks.push(config.data(store));
+            } else if config.revision().is_some() {
+                images.revisions.push(config.data(store));
+            }
+        }
         Some(images)
     }
 
     /// Returns the references of the images that services need, or may need after a rollback.
-    pub fn references(self) -> BTreeSet<String> {
-        let mut references = self.present;
+    pub fn references(self) -> Wanted {
+        let mut needed = self.present;
         // Each spec was parsed successfully before it was stored.
         let previous = self
             .previous
             .iter()
             .filter_map(|json| ServiceSpec::read(json).ok());
-        references.extend(previous.flat_map(|spec| images_of(&spec)));
-        references
+        needed.extend(previous.flat_map(|spec| images_of(&spec)));
+        needed.extend(images_in(&self.rollbacks));
+
+        Wanted {
+            needed,
+            in_history: images_in(&self.revisions),
+        }
     }
+}
+
+fn images_in(records: &[Vec<u8>]) -> BTreeSet<String> {
+    let specs = records.iter().flat_map(|data| history::specs_in(data));
+    specs.flat_map(|spec| images_of(&spec)).collect()
 }
 
 /// Returns the names of a container's image that pin its content, so that it can be fetched from any node: a reference
@@ -168,9 +235,10 @@ fn images_of(spec: &ServiceSpec) -> Vec<String> {
 }
 
 /// Records for each image whether it is needed now.
-pub fn mark_needed(images: &mut BTreeMap<String, Usage>, needed: &BTreeSet<String>, now: WallTime) {
+pub fn mark_needed(images: &mut BTreeMap<String, Usage>, wanted: &Wanted, now: WallTime) {
     for (id, usage) in images {
-        if needed.contains(id) {
+        usage.was_needed |= wanted.in_history.contains(id);
+        if wanted.needed.contains(id) {
             usage.was_needed = true;
             usage.idle_since = None;
         } else if usage.idle_since.is_none_or(|since| since > now) {
@@ -183,20 +251,25 @@ pub fn mark_needed(images: &mut BTreeMap<String, Usage>, needed: &BTreeSet<Strin
 /// Returns the next image to remove, if any: the least recently used one.
 pub fn next_to_remove(
     images: &BTreeMap<String, Usage>,
+    wanted: &Wanted,
     space: DiskSpace,
     policy: &GcPolicy,
     now: WallTime,
 ) -> Option<(String, Reason)> {
-    let (idle_since, id) = images
+    let (is_in_history, idle_since, id) = images
         .iter()
-        .filter(|(_, usage)| usage.is_removable(policy))
-        .filter_map(|(id, usage)| Some((usage.idle_since?, id)))
+        .filter_map(|(id, usage)| {
+            let since = usage.idle_since?;
+            let is_removable = usage.is_removable(policy, now.since(since));
+            is_removable.then_some((wanted.in_history.contains(id), since, id))
+        })
         .min()?;
 
     let unused = now.since(idle_since);
-    if policy
-        .retention
-        .is_some_and(|retention| unused >= retention)
+    if !is_in_history
+        && policy
+            .retention
+            .is_some_and(|retention| unused >= retention)
     {
         Some((id.clone(), Reason::Unused(unused)))
     } else if policy.is_low_on_space(space) {
@@ -215,12 +288,15 @@ mod tests {
         retention: Some(HOUR),
         free_percent: 10,
         removes_loaded: false,
+        demand: None,
     };
     const MUCH: DiskSpace = DiskSpace {
+        device: 1,
         free: 50,
         total: 100,
     };
     const LITTLE: DiskSpace = DiskSpace {
+        device: 1,
         free: 19,
         total: 200,
     };
@@ -267,6 +343,7 @@ mod tests {
             retention: None,
             free_percent: 0,
             removes_loaded: true,
+            demand: None,
         };
         for (name, images, space, policy, want) in [
             ("nothing is there", vec![], LITTLE, RULES, None),
@@ -354,7 +431,7 @@ mod tests {
                 .collect();
             let want = want.map(|(number, reason): (u32, _)| (number.to_string(), reason));
             assert_eq!(
-                next_to_remove(&images, space, &policy, at(10)),
+                next_to_remove(&images, &Wanted::default(), space, &policy, at(10)),
                 want,
                 "{name}"
             );
@@ -370,8 +447,8 @@ mod tests {
                 ..Usage::default()
             },
         )]);
-        let used = BTreeSet::from(["a".to_owned()]);
-        let unused = BTreeSet::new();
+        let unused = Wanted::default();
+        let used = unused.resolve(|_| None, ["a".to_owned()]);
         for (needed, now, want) in [
             (&unused, 1, (false, Some(at(1)))),
             (&unused, 2, (false, Some(at(1)))),
@@ -386,6 +463,49 @@ mod tests {
                 want,
                 "at {now}"
             );
+        }
+    }
+
+    #[test]
+    fn images_of_revisions_go_last_and_only_for_space() {
+        let wanted = Wanted {
+            in_history: ["old".to_owned()].into(),
+            ..Wanted::default()
+        };
+        let mut images = BTreeMap::from([
+            ("old".to_owned(), pulled(1)),
+            ("stray".to_owned(), pulled(10)),
+        ]);
+        let first = next_to_remove(&images, &wanted, LITTLE, &RULES, at(10));
+        assert_eq!(first, Some(("stray".to_owned(), Reason::LowSpace(9))));
+        images.remove("stray");
+
+        for (name, device, free, is_removed) in [
+            ("enough is free", 1, 50, false),
+            ("a copy needs more", 1, 51, true),
+            ("on another disk", 2, 51, false),
+            ("it can never fit", 1, 101, false),
+        ] {
+            let policy = GcPolicy {
+                demand: Some(Demand { device, free }),
+                ..RULES
+            };
+            let next = next_to_remove(&images, &wanted, MUCH, &policy, at(1000));
+            assert_eq!(next.is_some(), is_removed, "{name}");
+        }
+    }
+
+    #[test]
+    fn a_built_image_waits_for_its_deployment_but_not_for_ever() {
+        let sent = Usage {
+            is_built: true,
+            idle_since: Some(at(0)),
+            ..Usage::default()
+        };
+        let images = BTreeMap::from([("a".to_owned(), sent)]);
+        for (hours, is_removed) in [(5, false), (6, true)] {
+            let next = next_to_remove(&images, &Wanted::default(), LITTLE, &RULES, at(hours));
+            assert_eq!(next.is_some(), is_removed);
         }
     }
 }

@@ -1,9 +1,9 @@
 //! Garbage collection of unused images, one at a time. [`shoal_control::storage::images`] decides which.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use shoal_control::storage::images::{
-    DiskSpace, GcPolicy, Reason, Usage, mark_needed, next_to_remove,
+    DiskSpace, GcPolicy, Reason, Usage, Wanted, mark_needed, next_to_remove,
 };
 use shoal_protocol::WallTime;
 use shoal_protocol::image::is_built;
@@ -24,23 +24,25 @@ impl ImageStore {
     /// are references of images that are needed in addition to those of the containers.
     pub fn remove_unused(
         &self,
-        wanted: &BTreeSet<String>,
+        wanted: &Wanted,
+        space: DiskSpace,
         in_use: &ContainerUsage,
         rules: &GcPolicy,
         now: WallTime,
         change_lock: &ChangeGuard,
     ) -> Result<Option<CollectedImage>, ImageError> {
         let mut index = self.index().clone();
-        let wanted = wanted.iter().filter_map(|reference| index.find(reference));
-        let needed: BTreeSet<String> = in_use.images.keys().cloned().chain(wanted).collect();
-
+        let wanted = wanted.resolve(
+            |reference| index.find(reference),
+            in_use.images.keys().cloned(),
+        );
         let mut images: BTreeMap<String, Usage> = index
             .images
             .iter()
             .map(|(id, record)| (id.clone(), usage(record)))
             .collect();
-        mark_needed(&mut images, &needed, now);
-        let next = next_to_remove(&images, self.disk_space(), rules, now);
+        mark_needed(&mut images, &wanted, now);
+        let next = next_to_remove(&images, &wanted, space, rules, now);
 
         let mut is_changed = false;
         for (id, record) in &mut index.images {
@@ -82,16 +84,6 @@ impl ImageStore {
             id.to_owned()
         } else {
             names.join(", ")
-        }
-    }
-
-    /// Returns the free and total disk space. If they are unknown, the disk appears to have enough space.
-    pub fn disk_space(&self) -> DiskSpace {
-        let total = rustix::fs::statvfs(&self.layers)
-            .map_or(0, |space| space.f_blocks.saturating_mul(space.f_frsize));
-        DiskSpace {
-            free: self.free_bytes(),
-            total,
         }
     }
 }

@@ -16,6 +16,7 @@ use super::copy::Copier;
 use super::{Moves, NO_PEER, Record, Stage, TarStream, Ticket, VolumeError, progress};
 use crate::blocking;
 use crate::error::Context;
+use shoal_containers::disk_space;
 use shoal_containers::driver::volumes::{VolumeSettings, tree_bytes};
 
 /// Name prefix of copies, followed by the ticket of the offer.
@@ -161,8 +162,10 @@ impl Moves {
 /// Fails if the directory `copy` has too little disk space for a copy of a volume's files.
 async fn check_disk_space(name: &str, volume: PathBuf, copy: PathBuf) -> Result<(), VolumeError> {
     let (size, free, copy) = blocking(move || {
-        let space = rustix::fs::statvfs(&copy).context("find the free space of", &copy)?;
         let size = tree_bytes(&volume).context("measure", &volume)?;
+        disk_space::make_room(&copy, needed_bytes(size));
+
+        let space = rustix::fs::statvfs(&copy).context("find the free space of", &copy)?;
         let free = space.f_bavail.saturating_mul(space.f_frsize);
         Ok((size, free, copy))
     })
@@ -182,7 +185,11 @@ async fn check_disk_space(name: &str, volume: PathBuf, copy: PathBuf) -> Result<
 
 /// Returns whether a copy of `size` bytes leaves enough of `free` bytes.
 fn fits(size: u64, free: u64) -> bool {
-    free.saturating_sub(size) >= SPARE_BYTES + size / 10
+    free >= needed_bytes(size)
+}
+
+fn needed_bytes(size: u64) -> u64 {
+    size.saturating_add(SPARE_BYTES + size / 10)
 }
 
 #[cfg(test)]

@@ -13,6 +13,7 @@ use shoal_protocol::docker_api::{MoveProgress, MoveStage};
 use tokio::sync::watch;
 
 use super::{Moves, TarStream, Ticket, VolumeError};
+use crate::space::Guarded;
 use crate::{blocking, delta};
 
 /// The volume is copied repeatedly while its containers run, until a copy takes less than `CONVERGED_COPY_TIME`, at
@@ -124,5 +125,5 @@ pub(super) async fn unpack(
     durably: bool,
 ) -> Result<(), VolumeError> {
     let files = blocking_reader(files);
-    blocking(move || delta::unpack(files, &to, durably)).await
+    blocking(move || delta::unpack(Guarded::with_reserve(files, &to), &to, durably)).await
 }

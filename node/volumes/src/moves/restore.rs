@@ -152,7 +152,8 @@ impl Moves {
         let settings = VolumeSettings::default();
         let path = self.volumes.create_volume(name, &settings).await?.path;
         if bytes > 0 {
-            space::check(&path, bytes)?;
+            let path = path.clone();
+            blocking(move || space::check(&path, bytes)).await?;
         }
 
         // Refuse an empty archive. Otherwise a service would start with an empty volume instead of its data.
@@ -169,7 +170,8 @@ impl Moves {
 
         let archive = blocking_reader(archive.boxed());
         let target = path.clone();
-        if let Err(source) = blocking(move || Ok(unpack_backup(archive, &target))).await? {
+        let unpack = move || unpack_backup(space::Guarded::with_reserve(archive, &target), &target);
+        if let Err(source) = blocking(move || Ok(unpack())).await? {
             return Err(VolumeError::Unpack { path, source });
         }
         sync(path).await

@@ -97,7 +97,8 @@ impl Images {
         for mut upload in self.uploads {
             let mut refusal = upload.send(client).await?;
             // The lower layers were pruned in the meantime, or the engine's store has them with another compression.
-            if refusal.is_some() && upload.skipped > 0 {
+            // If its disk was too small, the manager has removed old images by now.
+            if refusal.is_some() {
                 upload.skipped = 0;
                 refusal = upload.send(client).await?;
             }

@@ -1,7 +1,6 @@
 //! Implements [`Images`]: pull, push, save, commit and garbage collection. Files are deleted outside of the locks, so
 //! that neither a pull nor a new container waits for that.
 
-use std::collections::BTreeSet;
 use std::io::{self, Write};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -9,7 +8,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use futures::FutureExt;
 use futures::stream::{BoxStream, StreamExt, TryStreamExt};
-use shoal_control::storage::images::{GcPolicy, Reason};
+use shoal_control::storage::images::{GcPolicy, Wanted};
 use shoal_images::archive::{TarStream, blocking_reader, decompress, stream_from_writer};
 use shoal_images::registry::RegistryError;
 use shoal_images::{PushError, push};
@@ -19,6 +18,7 @@ use shoal_protocol::registry_auth::RegistryAuth;
 
 use super::Storage;
 use crate::clock::wall_now;
+use crate::disk_space;
 use crate::driver::DriverError;
 use crate::driver::images::{Images, NewImage, Pull, PushStep};
 use crate::embedded::container::diff;
@@ -30,31 +30,6 @@ const REQUESTED_MAX: usize = 1024;
 
 #[async_trait]
 impl Images for Storage {
-    async fn remove_unused(
-        &self,
-        wanted: BTreeSet<String>,
-        rules: GcPolicy,
-    ) -> Result<(), DriverError> {
-        let is_full = *self.needs_space.borrow();
-        let rules = if is_full { rules.when_full() } else { rules };
-        let removed = self.collect_garbage(wanted, rules).await;
-        if is_full {
-            self.needs_space.send_replace(false);
-        }
-        removed
-    }
-
-    async fn await_low_disk_space(&self, rules: GcPolicy) {
-        let mut needs_space = self.needs_space.subscribe();
-        while !*needs_space.borrow_and_update() {
-            if needs_space.changed().await.is_err()
-                || rules.is_low_on_space(self.images.disk_space())
-            {
-                return;
-            }
-        }
-    }
-
     async fn pull(&self, image: &str, auth: Option<&RegistryAuth>) -> Result<Pull, DriverError> {
         let to_driver_error = self.pull_errors(image);
         let (state, result) = self.puller.start(image, auth).map_err(&to_driver_error)?;
@@ -141,14 +116,15 @@ impl Images for Storage {
 
 impl Storage {
     /// Removes unused images one at a time, until the policy selects no more.
-    async fn collect_garbage(
+    pub(crate) async fn collect_garbage(
         &self,
-        wanted: BTreeSet<String>,
+        wanted: &Wanted,
         rules: GcPolicy,
     ) -> Result<(), DriverError> {
         let what = "failed to remove unused images";
-        let requested = std::mem::take(&mut *self.requested.lock());
-        let wanted = Arc::new(wanted.into_iter().chain(requested).collect::<BTreeSet<_>>());
+        let mut wanted = wanted.clone();
+        wanted.needed.append(&mut self.requested.lock());
+        let wanted = Arc::new(wanted);
 
         loop {
             let store_guard = self.images.lock_changes().await;
@@ -157,8 +133,9 @@ impl Storage {
 
             let images = Arc::clone(&self.images);
             let wanted = Arc::clone(&wanted);
+            let space = disk_space::measure(&self.layer_directory()).map_err(failed(what))?;
             let removed = tokio::task::spawn_blocking(move || {
-                images.remove_unused(&wanted, &usage, &rules, wall_now(), &store_guard)
+                images.remove_unused(&wanted, space, &usage, &rules, wall_now(), &store_guard)
             })
             .await
             .map_err(failed(what))?;
@@ -171,23 +148,7 @@ impl Storage {
                 .await
                 .map_err(failed(what))?;
 
-            let image = removed.name;
-            match removed.reason {
-                Reason::Unused(time) => {
-                    tracing::info!(
-                        image,
-                        unused_hours = time.as_secs() / 3600,
-                        "removed an image that was unused for a long time"
-                    );
-                }
-                Reason::LowSpace(free_percent) => {
-                    tracing::info!(
-                        image,
-                        free_percent,
-                        "removed an unused image to free disk space"
-                    );
-                }
-            }
+            disk_space::log_removal(&removed.name, removed.reason);
         }
     }
 

@@ -84,3 +84,10 @@ fn leftovers_go_first_then_the_oldest_revisions_and_nothing_else() {
         assert_eq!(ids, want, "room for {files}");
     }
 }
+
+#[test]
+fn images_of_a_rollback_are_needed_and_those_of_revisions_are_history() {
+    let wanted = ServiceImages::from_store(&shop()).unwrap().references();
+    assert_eq!(Vec::from_iter(wanted.needed), ["app:3", "app:4"]);
+    assert_eq!(Vec::from_iter(wanted.in_history), ["app:1", "app:2"]);
+}

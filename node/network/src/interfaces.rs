@@ -61,6 +61,7 @@ pub fn switch_to_router(
             // This takes precedence over the engine's route for the same block.
             let route = ipv6_route(ipv6, attachment, index).priority(1).build();
             handle.route().add(route).replace().execute().await?;
+            add_ipv6_default_route(&handle, attachment, index).await?;
         }
         if has_default_route {
             set_default_route(&handle, attachment.gateway).await?; // the engine may have chosen another network
@@ -185,7 +186,25 @@ pub async fn bring_up_attachment(
     handle.address().add(index, address, 128).execute().await?;
 
     let route = ipv6_route(ipv6, attachment, index).build();
-    handle.route().add(route).execute().await
+    handle.route().add(route).execute().await?;
+    add_ipv6_default_route(handle, attachment, index).await
+}
+
+/// Adds a default route through a network with IPv6, unless that is internal. Of several, the first interface's is used.
+async fn add_ipv6_default_route(
+    handle: &Handle,
+    attachment: &Attachment,
+    interface: u32,
+) -> Result<(), rtnetlink::Error> {
+    if attachment.is_internal {
+        return Ok(());
+    }
+    let route = RouteMessageBuilder::<Ipv6Addr>::new()
+        .gateway(LINK_ADDRESS)
+        .output_interface(interface)
+        .priority(interface)
+        .build();
+    handle.route().add(route).replace().execute().await
 }
 
 /// Returns the route for the IPv6 part of a container's network.

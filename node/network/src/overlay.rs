@@ -39,6 +39,7 @@ mod tunnel;
 
 pub use self::egress::Egress;
 pub use dns::{DnsServerHandle, RESOLVER, start_dns_forwarder};
+pub use egress::ipv6::ipv6_uplink_name;
 use links::LinksCell;
 pub use links::{Incoming, Links, Outgoing};
 pub use metrics::OverlayMetrics;

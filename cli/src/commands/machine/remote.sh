@@ -209,8 +209,10 @@ source_address() { ip -o route get "$1" 2>/dev/null | sed -n 's/.* src \([^ ]*\)
 # that guards it stay, as other programs may have come to rely on them.
 remove_rules() {
   ! grep -q '^ *shl-' /proc/net/dev || return 0
-  for handle in $(nft --handle list chain ip filter FORWARD 2>/dev/null | sed -n 's/.*ifname "shl-\*" .*accept # handle //p'); do
-    nft delete rule ip filter FORWARD handle "$handle"
+  for family in ip ip6; do
+    for handle in $(nft --handle list chain $family filter FORWARD 2>/dev/null | sed -n 's/.*ifname "shl-\*" .*accept # handle //p'); do
+      nft delete rule $family filter FORWARD handle "$handle"
+    done
   done
   if grep -qs '^shoal-container ' /sys/kernel/security/apparmor/profiles; then
     printf shoal-container >/sys/kernel/security/apparmor/.remove

@@ -3,7 +3,7 @@
 //! daemon is down.
 
 use std::collections::HashMap;
-use std::fs::{self, File};
+use std::fs::File;
 use std::io;
 
 use bollard::errors::Error;
@@ -26,6 +26,7 @@ use tokio::net::UnixStream;
 use super::isolation::isolate;
 use super::{DockerDriver, HOST_DEFAULT, failed, message, status};
 use crate::driver::DriverError;
+use crate::embedded::network::ipv6::keep_router_advertisements;
 
 impl DockerDriver {
     /// Returns the engine's networks for a container.
@@ -112,6 +113,11 @@ impl DockerDriver {
             let egress = self.container_egress(inspected).await;
             if let Some(egress) = egress.map_err(io::Error::other)? {
                 self.config.overlay.add_egress(task, egress).await?;
+            }
+
+            if has_cluster_ipv6(settings) {
+                let bridge = self.node_bridge().await.map_err(io::Error::other)?;
+                bridge.network.enable_ipv6_egress().await;
             }
 
             if network_names(settings).any(is_cluster_network) {
@@ -410,30 +416,12 @@ fn network_names(settings: &NetworkSettings) -> impl Iterator<Item = &str> {
     names.map(String::as_str)
 }
 
-/// Makes this machine accept router advertisements even when it forwards IPv6. The engine enables forwarding with its
-/// first IPv6 network, which would otherwise cost the machine its default route. Source: Linux,
-/// `Documentation/networking/ip-sysctl.rst`, `accept_ra`.
-fn keep_router_advertisements() -> io::Result<()> {
-    const SETTINGS: &str = "/proc/sys/net/ipv6/conf";
-    if fs::read_to_string(format!("{SETTINGS}/all/forwarding"))?.trim() != "0" {
-        return Ok(()); // the operator enabled forwarding, and so has decided on `accept_ra` too
-    }
-
-    for entry in fs::read_dir(SETTINGS)? {
-        let interface = entry?;
-        // Change only existing interfaces. Future ones may belong to containers, whose advertisements must be ignored.
-        let name = interface.file_name();
-        if name == "all" || name == "default" {
-            continue;
-        }
-
-        // The read fails if the interface has been removed in the meantime.
-        let setting = interface.path().join("accept_ra");
-        if fs::read_to_string(&setting).is_ok_and(|value| value.trim() == "1") {
-            fs::write(&setting, "2")?;
-        }
-    }
-    Ok(())
+/// Returns true if a container has an IPv6 address in a network of the cluster.
+fn has_cluster_ipv6(settings: &NetworkSettings) -> bool {
+    settings.networks.iter().flatten().any(|(name, endpoint)| {
+        let address = endpoint.global_ipv6_address.as_deref().unwrap_or_default();
+        is_cluster_network(name) && !address.is_empty()
+    })
 }
 
 fn overlaps(network: &Network, addresses: Subnet) -> bool {

@@ -28,7 +28,7 @@ use shoal_network::kernel::{
     EEXIST, ENODEV, RUNTIME_DIR, create_runtime_dir, delete_link, ignore_errno, link_index,
     name_of_link,
 };
-use shoal_network::overlay::{Egress, Overlay};
+use shoal_network::overlay::{Egress, Overlay, ipv6_of};
 use shoal_protocol::subnet::Subnet;
 use shoal_protocol::{NodeId, TaskId};
 use tokio::sync::Mutex;
@@ -43,6 +43,7 @@ pub mod dns;
 mod firewall;
 mod forward_chain;
 pub mod ipam;
+pub(crate) mod ipv6;
 mod nat;
 
 /// Timeout for other nodes on this host to choose their subnets.
@@ -62,6 +63,7 @@ pub struct Network {
     egress: parking_lot::Mutex<nat::Egress>,
     /// The state of those rules. Locked while they are changed.
     rules: Mutex<nat::Rules>,
+    ipv6: parking_lot::Mutex<ipv6::Ipv6Forwarding>,
     /// True if the ingress opens the ports in host mode.
     has_host_ports: bool,
     /// True if the replies of containers to transparent sockets are delivered locally.
@@ -93,6 +95,7 @@ impl Network {
             subnet: pool,
             egress: Default::default(),
             rules: Mutex::default(),
+            ipv6: Default::default(),
             has_host_ports,
             is_transparent: AtomicBool::new(false),
         };
@@ -214,6 +217,11 @@ impl Network {
     }
 
     async fn add_egress(&self, overlay: &Overlay, bundle: &Bundle) -> io::Result<()> {
+        let mut attachments = bundle.plan.attachments.iter();
+        if attachments.any(|network| ipv6_of(network).is_some() && !network.is_internal) {
+            self.enable_ipv6_egress().await;
+        }
+
         let Some(egress) = self.egress_of(bundle) else {
             return Ok(());
         };
@@ -408,7 +416,7 @@ fn bridge_name(node: NodeId) -> String {
 
 /// Reports whether an interface is the bridge of another node on this machine.
 fn is_other_bridge(name: &str, node: NodeId) -> bool {
-    name.starts_with(BRIDGE_PREFIX) && name != bridge_name(node)
+    name.starts_with(BRIDGE_PREFIX) && !name.starts_with(&bridge_name(node))
 }
 
 fn table_name(node: NodeId) -> String {

@@ -9,6 +9,7 @@
 
 use std::net::Ipv4Addr;
 
+pub(super) mod ipv6;
 mod uplink;
 
 /// The router's interface to the host.

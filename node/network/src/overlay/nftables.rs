@@ -116,7 +116,11 @@ impl Rules {
         if self.ipv6 == Table::default() {
             String::new()
         } else {
-            to_ipv6(&self.ipv6.render()) + IPV6_CHAINS
+            let uplink = egress::ipv6::INTERFACE;
+            let table = to_ipv6(&self.ipv6.render());
+            format!(
+                "{table}{IPV6_CHAINS}add rule ip6 shoal postrouting oifname \"{uplink}\" masquerade\n"
+            )
         }
     }
 }
@@ -126,6 +130,7 @@ fn to_ipv6(rules: &str) -> String {
     rules
         .replace("ip ", "ip6 ")
         .replace("ipv4_addr", "ipv6_addr")
+        .replace(egress::INTERFACE, egress::ipv6::INTERFACE)
 }
 
 /// Formats an address or, if `ipv6` is given, the corresponding address in that IPv6 block.
@@ -172,6 +177,12 @@ impl Table {
             .collect();
         let source = local.first().map(|task| format!("{gateway} : {task}"));
         self.extend("gateways", source);
+        if ipv6.is_some() && !network.is_internal {
+            self.extend(
+                "leaving",
+                local.iter().map(|task| format!("{task} : {EGRESS_MARK}")),
+            );
+        }
 
         // This must be the gateway of the task's own network: replies to another would not return through the router.
         let own = local

@@ -187,7 +187,15 @@ impl DataPlane {
                 self.host.connect_egress(&self.router, node, egress).await?;
             }
         }
-        self.router.apply(plan, is_resync).await
+        self.router.apply(plan, is_resync).await?;
+
+        let mut networks = plan.networks.values();
+        if networks.any(|network| network.ipv6.is_some() && !network.is_internal) {
+            self.host
+                .connect_ipv6_egress(&self.router, node, is_resync)
+                .await?;
+        }
+        Ok(())
     }
 
     /// Takes over a Docker Engine container from its bridges. `namespace` is its network namespace.

@@ -11,6 +11,18 @@ pub(super) enum Forwarding {
     Unrestricted,
 }
 
+impl Forwarding {
+    /// Returns the mode of a machine. `before` is the last one that this daemon has seen.
+    pub(super) fn detect(is_forwarding: bool, before: Option<Self>, chain: &Chain) -> Self {
+        match before {
+            _ if !is_forwarding => Self::ContainersOnly,
+            Some(before) => before,
+            None if chain.drops && chain.has_ours => Self::ContainersOnly,
+            None => Self::Unrestricted,
+        }
+    }
+}
+
 /// What the shared chain `FORWARD` does with packets of containers.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Chain {

@@ -28,6 +28,7 @@ use rtnetlink::{IpVersion, RouteMessageBuilder};
 use shoal_control::limits::backoff;
 use shoal_network::kernel::{EEXIST, ESRCH, has_ipv6, ignore_errno, name_of_link, nft};
 use shoal_network::netlink_monitor::NetlinkMonitor;
+use shoal_network::overlay::ipv6_uplink_name;
 use shoal_protocol::subnet::Subnet;
 use tokio::time::{Instant, sleep_until};
 
@@ -212,6 +213,7 @@ impl Network {
             );
             *forwarding = self.forward(host).await?;
         }
+        self.forward_ipv6().await?;
         Ok(check_firewall().await)
     }
 
@@ -265,12 +267,7 @@ impl Network {
         let list_own = format!("list table {} {}\n", family(), table_name(self.node));
         let own = listing(nft(&list_own).await)?;
         let chain = Chain::read(&listing(nft("list chain ip filter FORWARD\n").await)?);
-        let forwarding = match before {
-            _ if !is_forwarding => Forwarding::ContainersOnly,
-            Some(before) => before,
-            None if chain.drops && chain.has_ours => Forwarding::ContainersOnly,
-            None => Forwarding::Unrestricted,
-        };
+        let forwarding = Forwarding::detect(is_forwarding, before, &chain);
 
         let bridges = self.other_bridges().await?;
         let mut shared_rules = shared_rules(&chain, is_forwarding, forwarding, &bridges);
@@ -344,11 +341,12 @@ impl Network {
             extra_chain,
             &host.docker_bridges,
         );
-        own + &host.shared_rules
+        own + &ipv6_rules(&table, &ipv6_uplink_name(self.node), &host.docker_bridges)
+            + &host.shared_rules
     }
 
     /// Returns the names of the host's bridges that belong to no node.
-    async fn other_bridges(&self) -> io::Result<Vec<String>> {
+    pub(super) async fn other_bridges(&self) -> io::Result<Vec<String>> {
         let links = self.links().await?;
         Ok(links
             .iter()
@@ -415,7 +413,7 @@ fn return_route() -> RouteMessage {
 
 /// Returns the output of an `nft list` command. It fails for rules that do not exist, which yields an empty listing;
 /// its other failures show up when rules are set. A timeout says nothing about the rules, so it remains an error.
-fn listing(listed: io::Result<String>) -> io::Result<String> {
+pub(super) fn listing(listed: io::Result<String>) -> io::Result<String> {
     match listed {
         Err(error) if error.kind() != io::ErrorKind::TimedOut => Ok(String::new()),
         listed => listed,
@@ -459,6 +457,27 @@ fn is_docker_bridge(bridge: &str) -> bool {
         Some(id) => id.len() == 12 && id.bytes().all(|byte| byte.is_ascii_hexdigit()),
         None => ["docker0", "docker_gwbridge"].contains(&bridge),
     }
+}
+
+/// Returns the commands that add the same rules as [`own_rules`] for the router's IPv6 uplink.
+fn ipv6_rules(table: &str, uplink: &str, docker_bridges: &[String]) -> String {
+    let mut rules = vec![
+        format!("postrouting iifname \"{uplink}\" masquerade"),
+        format!("forward oifname \"{uplink}\" ct state != {{ established, related }} drop"),
+    ];
+    for other in docker_bridges {
+        let pair = format!("forward iifname \"{uplink}\" oifname \"{other}\"");
+        rules.extend([
+            format!("{pair} ct status dnat accept"),
+            format!("{pair} drop"),
+        ]);
+    }
+
+    let family = family();
+    rules
+        .iter()
+        .map(|rule| format!("add rule {family} {table} {rule}\n"))
+        .collect()
 }
 
 /// Returns the commands that replace the node's own table.

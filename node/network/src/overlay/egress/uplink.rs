@@ -16,7 +16,7 @@ use crate::overlay::bridge::{HostNamespace, egress_interface};
 use crate::overlay::router::Router;
 
 /// MTU of the link to the host, in bytes.
-const MTU: u16 = 1500;
+pub(super) const MTU: u16 = 1500;
 
 impl HostNamespace {
     /// Connects the router to the node's bridge, or repairs the existing connection.

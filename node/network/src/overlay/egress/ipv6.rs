@@ -1,0 +1,85 @@
+//! The router's IPv6 uplink: a veth pair to the host, behind which all containers share the router's address.
+//!
+//! It is separate from the IPv4 uplink, because the node's bridge also has containers, which must not be able to
+//! advertise themselves as the host's router. Nothing connects to containers through it.
+
+use std::io;
+use std::net::Ipv6Addr;
+
+use rtnetlink::{Handle, LinkUnspec, RouteMessageBuilder};
+use sha2::{Digest, Sha256};
+use shoal_protocol::NodeId;
+
+use super::uplink::MTU;
+use crate::interfaces::enable_ipv6;
+use crate::kernel::link_index;
+use crate::overlay::bridge::HostNamespace;
+use crate::overlay::router::Router;
+
+/// The router's end of the link.
+pub(in crate::overlay) const INTERFACE: &str = "machine6";
+
+/// Returns the name of the host's end. It begins like the node's bridge, so that firewall rules for that cover it.
+pub fn ipv6_uplink_name(node: NodeId) -> String {
+    format!("shl-{}-6", &node.to_string()[..8])
+}
+
+/// Returns the unique local addresses (RFC 4193) of the host and the router, which differ between the nodes of a host.
+fn addresses(node: NodeId) -> [Ipv6Addr; 2] {
+    let mut octets = [0; 16];
+    octets[0] = 0xfd;
+    octets[1..8].copy_from_slice(&Sha256::digest(format!("uplink {node}"))[..7]);
+    [1, 2].map(|host| Ipv6Addr::from_bits(u128::from_be_bytes(octets) | host))
+}
+
+impl HostNamespace {
+    /// Creates the link if it is missing. With `is_resync`, also repairs its addresses and the router's default route.
+    pub(in crate::overlay) async fn connect_ipv6_egress(
+        &self,
+        router: &Router,
+        node: NodeId,
+        is_resync: bool,
+    ) -> io::Result<()> {
+        let outer = ipv6_uplink_name(node);
+        if link_index(router.handle(), INTERFACE).await?.is_none() {
+            tracing::debug!("connecting the router to the host by IPv6");
+            self.add_veth(router, node, MTU, INTERFACE, &outer).await?;
+        } else if !is_resync {
+            return Ok(());
+        }
+
+        // The sysctls of the host's end must be written from a thread in the host's namespace.
+        let name = outer.clone();
+        self.runtime
+            .spawn(async move { enable_ipv6(&name) })
+            .await
+            .map_err(io::Error::other)??;
+        enable_ipv6(INTERFACE)?;
+
+        let [host, own] = addresses(node);
+        bring_up(&self.handle, &outer, host).await?;
+        let index = bring_up(router.handle(), INTERFACE, own).await?;
+
+        let default = RouteMessageBuilder::<Ipv6Addr>::new()
+            .gateway(host)
+            .output_interface(index)
+            .build();
+        let added = router.handle().route().add(default).replace().execute();
+        added.await.map_err(io::Error::other)
+    }
+}
+
+/// Brings up one end of the link with its address, and returns its index.
+async fn bring_up(handle: &Handle, name: &str, address: Ipv6Addr) -> io::Result<u32> {
+    let index = link_index(handle, name)
+        .await?
+        .ok_or(io::ErrorKind::NotFound)?;
+    let up = handle
+        .link()
+        .set(LinkUnspec::new_with_index(index).up().build());
+    up.execute().await.map_err(io::Error::other)?;
+
+    let added = handle.address().add(index, address.into(), 64).replace();
+    added.execute().await.map_err(io::Error::other)?;
+    Ok(index)
+}

@@ -1,6 +1,7 @@
 //! Pins the images of a stack by digest, and finds the services whose tag resolves to a new image.
 
 use clap::ValueEnum;
+use serde_json::Value;
 use shoal_compose::IMAGE_LABEL;
 use shoal_protocol::docker_api::Service;
 use shoal_protocol::spec::{ServiceSpec, TaskTemplate};
@@ -122,6 +123,41 @@ pub(super) async fn pin(
     }
     result.has_new_image = registry::has_new_image(client, &running.id).await?;
     Ok(result)
+}
+
+/// Fails if the image of an earlier spec is on no node, and came from no registry. Returns a warning if its registry
+/// does not offer it now, which may be for lack of a login.
+pub(super) async fn check_exists(
+    client: &Client,
+    spec: &ServiceSpec,
+    running: Option<&Service>,
+) -> Result<Option<String>, CliError> {
+    let container = &spec.task_template.container_spec;
+    let (name, image) = (&spec.name, container.image_to_pull());
+    let ids = container.image_ids();
+
+    // The tag of a loaded image may name a newer one by now.
+    let by_name = (ids.is_empty() || is_built(image)).then_some(image);
+    for pin in by_name.iter().chain(&ids) {
+        if is_on_a_node(client, pin).await? {
+            return Ok(None);
+        }
+    }
+    if is_built(image) || !ids.is_empty() {
+        return Err(CliError::Failed(format!(
+            "no ready node has the image {image} that {name} had then; choose a later revision, or deploy that version again"
+        )));
+    }
+
+    let mut template = spec.task_template.clone();
+    image.clone_into(&mut template.container_spec.image);
+    if let Some(running) = running
+        && Resolver::pin_as_service(client, &mut template, &running.id).await
+    {
+        return Ok(None);
+    }
+    let offered: Result<Value, _> = client.get(&format!("/distribution/{image}/json")).await;
+    Ok(offered.err().map(|error| format!("{name} may not start, as neither a node nor the registry offers its image {image}: {error}")))
 }
 
 /// Keeps the platforms that a service has for the same image. Docker Engine lists attestations as a platform and the

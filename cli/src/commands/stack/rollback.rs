@@ -6,10 +6,10 @@ use super::apply::{ApplyArgs, Executor};
 use super::build::Images;
 use super::cluster::{self, Cluster};
 use super::lock::{Lock, Purpose};
-use super::plan::{Plan, review};
+use super::plan::{Action, Plan, review};
 use super::project::StackArg;
 use super::rollback_record::{self, REFUSED_LABEL, Record, UNFINISHED_LABEL};
-use super::{migrations, plan, revisions};
+use super::{images, migrations, plan, revisions};
 use crate::client::{Client, escape};
 use crate::error::CliError;
 use crate::output::print;
@@ -84,6 +84,19 @@ async fn roll_back(
 
     let mut plan = make_plan(client, stack, record, &mut cluster).await?;
     plan.commit = commit;
+
+    // Nodes keep the images of a plain rollback, which must not wait for one that is slow to list them.
+    if args.to.is_some() || args.apply.dry_run {
+        for step in plan
+            .services
+            .iter()
+            .filter(|step| step.action != Action::Keep)
+        {
+            let running = cluster.services.get(&step.spec.name);
+            plan.warnings
+                .extend(images::check_exists(client, &step.spec, running).await?);
+        }
+    }
 
     Executor {
         client,

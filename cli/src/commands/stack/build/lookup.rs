@@ -62,6 +62,10 @@ async fn has_image(client: &Client, node: &Node, image: &str) -> bool {
         return names.any(|name| name.ends_with(digest));
     }
 
+    if image.starts_with("sha256:") {
+        return images.iter().any(|stored| stored.id == image);
+    }
+
     let tag = source::tag(image);
     let mut names = images.iter().flat_map(|image| &image.repo_tags);
     names.any(|name| source::tag(name) == tag)

@@ -219,6 +219,15 @@ impl DockerProxy {
             .await
     }
 
+    /// Returns the security features that the engine has enabled; `None` if it does not respond.
+    pub async fn security_options(&self) -> Option<Vec<String>> {
+        if !self.has_responded().await {
+            return None;
+        }
+        let info = self.get_json("/info").await.unwrap_or_default();
+        Some(serde_json::from_value(info["SecurityOptions"].clone()).unwrap_or_default())
+    }
+
     /// Sends a `GET` and reads the whole response as JSON.
     pub(super) async fn get_json(&self, path: &str) -> Result<Value, ApiError> {
         let request = empty_request(Method::GET, path)?;

@@ -47,10 +47,10 @@ pub fn source_address(destination: IpAddr) -> Option<IpAddr> {
     (!ip.is_unspecified() && !is_link_local).then_some(ip)
 }
 
-/// Returns a note if the machine has a default route for IPv6 only, since only IPv4 is masqueraded.
+/// Returns a note if the machine has a default route for IPv6 only, which networks lack by default.
 pub fn ipv6_only_note() -> Option<String> {
-    let note = "this node has no default route for IPv4, so its containers reach no hosts outside the cluster; give \
-                the machine an IPv4 address, or run such services with '--network host'";
+    let note = "this node has no default route for IPv4, so its containers reach no hosts outside the cluster \
+                unless their network has IPv6; set 'enable_ipv6: true' for it, or use 'shoal network create --ipv6'";
     default_route_address()?.is_ipv6().then(|| note.to_owned())
 }
 

@@ -154,6 +154,20 @@ async fn owning_node(client: &Client, name: &str, node: Option<&str>) -> Result<
     }
     let nodes = list_on_all_nodes(client, false).await?;
     let (owner, _) = find(&nodes, name)?;
+
+    // The only match may be a stale namesake.
+    for silent in nodes.iter().filter(|node| !node.error.is_empty()) {
+        let known = replace::known(client).await.unwrap_or_default();
+        if known
+            .iter()
+            .any(|volume| volume.name == name && volume.node_id == silent.id)
+        {
+            return Err(CliError::Failed(format!(
+                "node {} does not respond, and also has a volume {name}; choose one with --node",
+                silent.hostname
+            )));
+        }
+    }
     Ok(owner.id.clone())
 }
 

@@ -129,11 +129,22 @@ fn used_ranges(interfaces: &[(String, IpAddr)]) -> Vec<Subnet> {
         .collect();
     used.extend(uncovered);
 
-    // A VPN may have a route for each of its hosts, which must not crowd out the networks.
-    used.sort_unstable_by_key(|range| (range.prefix(), *range));
-    used.dedup();
-    used.truncate(RANGES_MAX);
-    used.sort_unstable();
+    summarize(used)
+}
+
+/// Widens the narrowest ranges until all fit into a status. A VPN may have a route for each of its hosts, and a range that
+/// is left out would count as free.
+fn summarize(mut used: Vec<Subnet>) -> Vec<Subnet> {
+    for prefix in (0..=32).rev() {
+        for range in &mut used {
+            *range = Subnet::new(range.host(0), range.prefix().min(prefix));
+        }
+        used.sort_unstable();
+        used.dedup();
+        if used.len() <= RANGES_MAX {
+            break;
+        }
+    }
     used
 }
 
@@ -167,5 +178,21 @@ mod tests {
             ["10.7.0.0/16", "10.0.1.0/24"],
             "neither the default route nor a company's whole network"
         );
+    }
+
+    #[test]
+    fn more_routes_than_fit_into_a_status_are_all_covered() {
+        let hosts = Vec::from_iter(
+            (0..=255).map(|third| Subnet::new(Ipv4Addr::new(10, 248, third, 7), 32)),
+        );
+        let ranges = summarize(hosts.clone());
+
+        assert_eq!(ranges.len(), RANGES_MAX);
+        assert!(
+            hosts
+                .iter()
+                .all(|host| ranges.iter().any(|range| host.is_within(*range)))
+        );
+        assert_eq!(summarize(hosts[..3].to_vec()), hosts[..3]);
     }
 }

@@ -33,6 +33,7 @@ pub use shoal_images::archive::TarStream;
 use shoal_protocol::NodeId;
 use shoal_protocol::docker_api::{MoveProgress, MoveStage};
 use shoal_protocol::spec::image_volumes::Owner;
+use shoal_protocol::spec::image_volumes::keeper;
 use shoal_protocol::value::{VOLUME_LIST_BYTES, volume_list_bytes};
 use shoal_protocol::volume::Identity;
 use tokio::sync::watch;
@@ -471,8 +472,18 @@ impl Moves {
 
         // A volume with mount options has its files on a server, so it does not tie its tasks to a node.
         volumes.retain(|volume| volume.settings.options.is_empty());
-        // No later task looks for an anonymous volume, so those must not fill the list.
-        volumes.sort_by_key(|volume| volume.settings.labels.contains_key(LABEL_ANONYMOUS));
+        // No later task looks for an anonymous volume, so those must not fill the list. Nor must leftovers push out
+        // the volumes of services.
+        volumes.sort_by_cached_key(|volume| {
+            let is_used = keeper(&volume.name).is_some()
+                || plan
+                    .as_ref()
+                    .is_some_and(|plan| plan.is_needed(&volume.name));
+            (
+                volume.settings.labels.contains_key(LABEL_ANONYMOUS),
+                !is_used,
+            )
+        });
         let named =
             volumes.partition_point(|volume| !volume.settings.labels.contains_key(LABEL_ANONYMOUS));
         volumes.truncate(named.max(ANONYMOUS_REPORTED_MAX));

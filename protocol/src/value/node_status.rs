@@ -12,7 +12,7 @@ use crate::spec::GenericResources;
 use crate::subnet::Subnet;
 use crate::time::WallTime;
 use crate::token::RoleGrant;
-use crate::volume::{VolumeChecks, VolumeReports};
+use crate::volume::{REPORTS_MAX, VolumeChecks, VolumeReports};
 
 /// A node's report about itself.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -139,7 +139,7 @@ pub const VERDICTS_MAX: usize = 256;
 /// lineage that is newer than all of them.
 pub const STRAYS_MAX: usize = 8;
 
-/// Upper bound on the ranges of addresses that a node reports. Further ones are left out.
+/// Upper bound on the ranges of addresses that a node reports. Beyond it, narrow ones are widened.
 pub const RANGES_MAX: usize = 64;
 
 /// The size from which a node adds no volume to its status. That is several thousand with ordinary names, and 512 with
@@ -164,6 +164,11 @@ impl NodeStatus {
     /// Returns true if the node runs its containers with Docker's engine, which supports more than the embedded driver.
     pub fn has_engine(&self) -> bool {
         !self.engine.starts_with(EMBEDDED)
+    }
+
+    /// Returns true if the node reports on a volume, or has room for another report.
+    pub fn can_report(&self, volume: &str) -> bool {
+        self.standby.len() < REPORTS_MAX || self.standby.contains_key(volume)
     }
 
     /// Returns the memory that tasks may reserve and use together.

@@ -14,7 +14,7 @@ const INTERVAL_MIN: Duration = Duration::from_secs(1);
 const OBSERVED_FOR: Duration = Duration::from_secs(10 * 60);
 
 /// Upper bound on the ports in a report. The lowest are kept.
-const PORTS_MAX: usize = 8;
+const PORTS_MAX: usize = 64;
 
 /// The scans of one container's listening sockets.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -412,6 +412,15 @@ impl MovePlanner {
     /// Adds all other volumes of the tasks that use `volumes`, and checks that all of them can be moved with their
     /// tasks.
     fn plan(&self, mut volumes: BTreeSet<String>, from: NodeId) -> Result<MovePlan, ApiError> {
+        if let Some(status) = &self.to.status
+            && !volumes.iter().all(|volume| status.can_report(volume))
+        {
+            return Err(ApiError::invalid(format!(
+                "node {} has as many volumes as it can report; remove unused ones there",
+                self.to.hostname()
+            )));
+        }
+
         let mut moved: Vec<&ServiceView> = Vec::new();
         let mut users: Vec<_> = self
             .tasks_with_volumes()

@@ -10,6 +10,7 @@ use axum::Json;
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use futures::future::join_all;
+use futures::{StreamExt, stream};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
@@ -161,12 +162,14 @@ impl Api {
         let mut nodes = target_nodes(self, false).await?;
         nodes.retain(|(node, is_me)| *is_me || node.state == NodeState::Ready);
         nodes.sort_by_key(|(_, is_me)| !is_me);
-        nodes.truncate(CONCURRENT_NODES_MAX);
 
         let queries = nodes
             .iter()
             .map(|(node, is_me)| self.query_tagged(node, *is_me, tag, service));
-        let responses = join_all(queries).await;
+        let responses: Vec<_> = stream::iter(Vec::from_iter(queries))
+            .buffered(CONCURRENT_NODES_MAX)
+            .collect()
+            .await;
 
         let (mut images, mut unresponsive) = (Vec::new(), Vec::new());
         for ((node, _), response) in nodes.into_iter().zip(responses) {

@@ -273,7 +273,10 @@ fn is_lost(facts: Facts<'_>, record: &VolumeRecord) -> bool {
     let store = facts.store;
     let is_in_transit = store.is_listed(record.primary)
         && (chosen_volume(store, record).is_some() || move_destination(store, record).is_some());
-    if is_on_primary(store, record) || is_in_transit {
+    let is_unreported = holders(store, &record.name)
+        .filter_map(|node| store.node_status(node))
+        .any(|status| !status.can_report(&record.name));
+    if is_on_primary(store, record) || is_in_transit || is_unreported {
         return false;
     }
 

@@ -63,11 +63,16 @@ fn choose(
         .listed()
         .filter(|node| *node != primary)
         .filter(|node| facts.is_up(*node) && group.fits(store, *node))
-        .filter(|node| group.has_space_on(store, *node))
+        .filter(|node| group.has_space_on(store, *node) && can_report(store, *node, records))
         // Prefer a node that already has a copy, as it needs only the changes, and then the least loaded one.
         .min_by_key(|node| (!has_copy(store, *node, records), load(store, *node)));
     // Without a candidate the current standby stays. As a last resort, the copy is kept on the volume's own node.
     best.or(current).unwrap_or(primary)
+}
+
+fn can_report(store: &Store, node: NodeId, records: &[&VolumeRecord]) -> bool {
+    let status = store.node_status(node);
+    status.is_none_or(|status| records.iter().all(|record| status.can_report(&record.name)))
 }
 
 fn has_copy(store: &Store, node: NodeId, records: &[&VolumeRecord]) -> bool {

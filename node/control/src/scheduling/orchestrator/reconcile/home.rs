@@ -197,6 +197,20 @@ impl Reconciler<'_, '_> {
         Ok(self.accepts_task(target).then_some(target))
     }
 
+    /// Returns the node on which a slot's last task has mounted volumes of its image, if that node does not list them.
+    pub(super) fn node_without_image_volumes(&self, name: SlotName, slot: &Slot) -> Option<NodeId> {
+        let owner = self.image_owner(name)?;
+        let (task, mounted) = slot
+            .tasks
+            .iter()
+            .find_map(|task| Some((task, self.report(task)?.unnamed_volumes.as_ref()?)))?;
+        let node = self.cluster.nodes.get(&task.node?)?;
+
+        let is_unlisted =
+            mounted.values().any(|volume| owner.has(volume)) && !has_volumes_of(node, &owner);
+        task.node.filter(|_| is_unlisted)
+    }
+
     fn image_owner(&self, slot: SlotName) -> Option<Owner> {
         let spec = &self.desired.spec;
         Owner::of_slot(self.input.service, &spec.name, &spec.labels, slot)

@@ -86,6 +86,9 @@ impl Reconciler<'_, '_> {
             .iter()
             .any(|task| task.node.is_some() && self.desired.matches(task));
         let volumes = self.locate_volumes(name);
+        if let Some(node) = self.node_with_unlisted_volumes(name, slot, &volumes)? {
+            return Ok(Some(node));
+        }
         if let Some(requested) = self.usable_requested_node(&volumes)
             && !was_placed
             && self.accepts_task(requested)
@@ -101,9 +104,6 @@ impl Reconciler<'_, '_> {
             return self.follow_move(to, moves_all).map(Some);
         }
         self.check_home(name, slot, &volumes.holders)?;
-        if volumes.by_node.is_empty() && slot.home.is_none() {
-            self.check_volume_lists()?;
-        }
 
         let last = self.last_data_node(name, slot, &volumes)?;
         if let Some(last) = last {
@@ -115,20 +115,37 @@ impl Reconciler<'_, '_> {
         self.fallback_holder(last, &volumes.holders)
     }
 
-    /// Fails if a volume that no node reports may exist all the same, because a node's list is full.
-    fn check_volume_lists(&self) -> Result<(), String> {
+    /// Returns the last node of a slot if its list of volumes is full, and may therefore lack those of the slot. Fails if
+    /// that node cannot run the task, or if a new slot's volumes could be on any such node.
+    fn node_with_unlisted_volumes(
+        &self,
+        name: SlotName,
+        slot: &Slot,
+        volumes: &VolumeLocations,
+    ) -> Result<Option<NodeId>, String> {
         let mounts = &self.desired.spec.task_template.container_spec.mounts;
-        if !mounts.iter().any(Mount::is_local_volume) || self.is_data_disposable() {
-            return Ok(());
+        let has_named = mounts.iter().any(Mount::is_local_volume);
+        let unlisted_image = self.node_without_image_volumes(name, slot);
+        if (!has_named && unlisted_image.is_none()) || self.is_data_disposable() {
+            return Ok(None);
         }
 
-        let mut nodes = self.cluster.nodes.values();
-        match nodes.find(|node| volume_list_bytes(node.volumes.keys()) >= VOLUME_LIST_BYTES) {
-            Some(Node { hostname, .. }) => Err(format!(
-                "node {hostname} has too many volumes to list, and may have this task's data; remove unused ones there"
-            )),
-            None => Ok(()),
+        let last = slot.home.or(unlisted_image);
+        for (id, node) in &self.cluster.nodes {
+            let may_have_them =
+                last.is_none_or(|last| last == *id) && !volumes.holders.contains(id);
+            if !may_have_them || volume_list_bytes(node.volumes.keys()) < VOLUME_LIST_BYTES {
+                continue;
+            }
+            if last.is_some() && self.accepts_task(*id) {
+                return Ok(last);
+            }
+            return Err(format!(
+                "node {} has too many volumes to list, and may have this task's data; remove unused ones there",
+                node.hostname
+            ));
         }
+        Ok(None)
     }
 
     /// Returns the node to which a task's volumes are being moved, or the reason why the task cannot start there yet.

@@ -13,27 +13,37 @@ use crate::filter::query;
 use crate::output::print;
 use crate::progress::POLL_INTERVAL;
 
+mod volumes;
+
 /// Flags of `stack rm`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct RmArgs {
     /// Do not wait for stack removal
     #[arg(short, long, num_args = 0..=1, require_equals = true, default_value = "true", default_missing_value = "true")]
     detach: bool,
+    /// Also delete the stack's volumes with their data, once its tasks have stopped
+    #[arg(short, long)]
+    volumes: bool,
+    /// Do not prompt for confirmation
+    #[arg(short, long, requires = "volumes")]
+    yes: bool,
     /// Names of the stacks
     #[arg(required = true, value_name = "STACK", value_parser = stack_name)]
     stacks: Vec<String>,
 }
 
-/// Removes stacks. Volumes stay. Continues after a failure.
+/// Removes stacks. Continues after a failure.
 pub(crate) async fn run(client: &Client, args: RmArgs) -> Result<(), CliError> {
     let mut failures = Vec::new();
     for stack in &args.stacks {
+        // The lock could not be renewed while the prompt waits.
+        let volumes = if args.volumes {
+            volumes::choose(client, stack, args.yes).await?
+        } else {
+            Vec::new()
+        };
         let removal = lock::hold(client, stack, Purpose::Remove, lock::WAIT_MAX, async |_| {
-            let removed = remove(client, stack).await?;
-            if removed == Removed::All && !args.detach {
-                wait(client, stack).await?;
-            }
-            Ok(removed)
+            remove_with_volumes(client, stack, &args, &volumes).await
         });
         match removal.await? {
             Removed::All => {}
@@ -57,6 +67,26 @@ enum Removed {
     All,
     Partly,
     NothingFound,
+}
+
+async fn remove_with_volumes(
+    client: &Client,
+    stack: &str,
+    args: &RmArgs,
+    volumes: &[volumes::StackVolume],
+) -> Result<Removed, CliError> {
+    let removed = remove(client, stack).await?;
+    if removed == Removed::All && (!args.detach || args.volumes) {
+        wait(client, stack).await?;
+    }
+
+    if removed == Removed::Partly || volumes.is_empty() {
+        Ok(removed)
+    } else if volumes::remove(client, volumes).await? {
+        Ok(Removed::All)
+    } else {
+        Ok(Removed::Partly)
+    }
 }
 
 async fn remove(client: &Client, stack: &str) -> Result<Removed, CliError> {

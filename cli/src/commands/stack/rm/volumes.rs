@@ -1,0 +1,168 @@
+//! `stack rm --volumes`: finds the volumes of a stack, asks for confirmation, and deletes them.
+//!
+//! External volumes, host directories, volumes that were set aside and those that another service mounts stay.
+
+use std::time::Duration;
+
+use shoal_protocol::docker_api::{NodeVolume, NodeVolumes};
+use shoal_protocol::spec::image_volumes::keeper;
+use shoal_protocol::volume::LABEL_SET_ASIDE;
+use tokio::time::{Instant, sleep};
+
+use crate::client::Client;
+use crate::commands::stack::belongs;
+use crate::commands::stack::cluster::Cluster;
+use crate::commands::volume;
+use crate::error::CliError;
+use crate::output::{print, warn};
+use crate::progress::POLL_INTERVAL;
+use crate::prompt::confirm;
+
+/// How long a volume may stay in use after the tasks of its stack have ended, while nodes remove their containers.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A volume that is to be deleted.
+#[derive(Debug)]
+pub(super) struct StackVolume {
+    name: String,
+    node_id: String,
+    hostname: String,
+}
+
+/// Returns the volumes to delete, once the user has agreed. It changes nothing.
+pub(super) async fn choose(
+    client: &Client,
+    stack: &str,
+    is_confirmed: bool,
+) -> Result<Vec<StackVolume>, CliError> {
+    let cluster = Cluster::read(client, stack).await?;
+    let nodes: Vec<NodeVolumes> = client.get("/shoal/volumes").await?;
+
+    let mut chosen = Vec::new();
+    for node in &nodes {
+        if !node.error.is_empty() && may_have_volumes(node, stack, &cluster) {
+            return Err(CliError::Failed(format!(
+                "nothing was removed, as node {} has volumes of stack {stack} and does not respond; try again when it is back, or \
+                 leave out --volumes",
+                node.hostname
+            )));
+        }
+
+        for volume in node
+            .volumes
+            .iter()
+            .filter(|volume| is_own(volume, stack, &cluster))
+        {
+            match reason_to_keep(volume, stack, &cluster) {
+                Some(reason) => warn(&[format!(
+                    "volume {} on {} stays, as {reason}",
+                    volume.name, node.hostname
+                )]),
+                None => chosen.push(StackVolume {
+                    name: volume.name.clone(),
+                    node_id: node.id.clone(),
+                    hostname: node.hostname.clone(),
+                }),
+            }
+        }
+    }
+
+    let list = String::from_iter(
+        chosen
+            .iter()
+            .map(|volume| format!("  {} on {}\n", volume.name, volume.hostname)),
+    );
+    if chosen.is_empty()
+        || is_confirmed
+        || confirm(&format!(
+            "These volumes will be deleted with their data:\n{list}Continue?"
+        ))?
+    {
+        return Ok(chosen);
+    }
+    Err(CliError::Failed("nothing was removed".to_owned()))
+}
+
+fn may_have_volumes(node: &NodeVolumes, stack: &str, cluster: &Cluster) -> bool {
+    let mut known = cluster
+        .known_volumes
+        .iter()
+        .filter(|volume| volume.node_id == node.id);
+    known.any(|volume| {
+        volume.name.starts_with(&format!("{stack}_")) || is_declared(&volume.name, stack, cluster)
+    })
+}
+
+fn is_own(volume: &NodeVolume, stack: &str, cluster: &Cluster) -> bool {
+    // A node removes a standby copy by itself. A volume that was restored or filled by a client has no labels.
+    volume.copy_age_seconds.is_none()
+        && (belongs(&volume.labels, stack) || is_declared(&volume.name, stack, cluster))
+}
+
+/// Returns true if a service of the stack keeps a volume for its image, or mounts one that is not external.
+fn is_declared(name: &str, stack: &str, cluster: &Cluster) -> bool {
+    for service in cluster.services_of(stack) {
+        let mut mounted = cluster.volumes_mounted_by(&service.spec.name);
+        if keeper(name).is_some() && mounted.any(|volume| volume.name == name) {
+            return true;
+        }
+
+        let mounts = service.spec.task_template.container_spec.mounts.iter();
+        let mut options = mounts
+            .filter(|mount| mount.source == name)
+            .filter_map(|mount| mount.volume_options.as_ref());
+        if options.any(|options| belongs(&options.labels, stack)) {
+            return true;
+        }
+    }
+    false
+}
+
+fn reason_to_keep(volume: &NodeVolume, stack: &str, cluster: &Cluster) -> Option<String> {
+    if volume.labels.contains_key(LABEL_SET_ASIDE) {
+        return Some("it was set aside".to_owned());
+    }
+
+    for (name, service) in &cluster.services {
+        let mut mounts = service.spec.task_template.container_spec.mounts.iter();
+        if !mounts.any(|mount| mount.source == volume.name) {
+            continue;
+        }
+        if !belongs(&service.spec.labels, stack) {
+            return Some(format!("service {name} mounts it"));
+        }
+        if !is_declared(&volume.name, stack, cluster) {
+            return Some("it is external".to_owned());
+        }
+    }
+    None
+}
+
+/// Deletes volumes, and continues after a failure. Returns false if some are left.
+pub(super) async fn remove(client: &Client, volumes: &[StackVolume]) -> Result<bool, CliError> {
+    let deadline = Instant::now() + RELEASE_TIMEOUT;
+    let mut all_gone = true;
+
+    for StackVolume {
+        name,
+        node_id,
+        hostname,
+    } in volumes
+    {
+        print(&format!("Removing volume {name} on {hostname}\n"))?;
+        loop {
+            match client.delete(&volume::path(name, "", node_id)).await {
+                Err(CliError::Daemon { status: 409, .. }) if Instant::now() < deadline => {
+                    sleep(POLL_INTERVAL).await
+                }
+                Ok(()) | Err(CliError::Daemon { status: 404, .. }) => break,
+                Err(error) => {
+                    eprintln!("Failed to remove volume {name}: {error}");
+                    all_gone = false;
+                    break;
+                }
+            }
+        }
+    }
+    Ok(all_gone)
+}

@@ -10,6 +10,7 @@ pub mod database;
 pub mod dns;
 pub mod evidence;
 pub mod faults;
+pub mod fleet;
 pub mod footprint;
 pub mod http;
 pub mod isolation;

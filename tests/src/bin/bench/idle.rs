@@ -189,6 +189,11 @@ pub(crate) fn memory(printer: &Printer, args: &LabArgs) -> Result<()> {
     Ok(())
 }
 
+/// Returns the CPU time of all daemons since their start.
+pub(crate) fn cpu_seconds(lab: &Lab) -> Result<f64> {
+    lab.nodes().map(|node| Ok(usage(node)?.cpu_s)).sum()
+}
+
 fn usage(node: Node<'_>) -> Result<Usage> {
     let pid = node.daemon().context("a daemon ended")?;
     let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;

@@ -35,6 +35,7 @@ mod pull;
 mod report;
 mod rollout;
 mod selection;
+mod stacks;
 mod standby;
 mod swarm;
 mod thousand;
@@ -104,6 +105,8 @@ enum Name {
     Ls,
     /// Memory, CPU and traffic of five nodes with one service of ten
     Idle,
+    /// Three peers with 5 and with 50 stacks: idle cost, and CPU time of an update
+    Stacks,
     /// Memory of a daemon for 1,000 services and for 10,000 slots
     Memory,
     /// Clusters of 3, 5, 10 and 20 nodes: joining, idle cost, failover
@@ -314,6 +317,7 @@ fn run(args: &Args) -> Result<()> {
             Name::AssignMany => control::assign_many(&printer, &lab)?,
             Name::Ls => control::ls(&printer, &lab)?,
             Name::Idle => idle::idle(&printer, &lab)?,
+            Name::Stacks => stacks::stacks(&printer, &lab)?,
             Name::Memory => idle::memory(&printer, &lab)?,
             Name::Growth => growth::growth(&printer, &lab)?,
             Name::Thousand => thousand::thousand(&printer)?,

@@ -5,6 +5,7 @@ mod availability;
 mod certificates;
 mod changes;
 mod crowds;
+mod maintenance;
 mod manual;
 mod pebble;
 mod protocols;

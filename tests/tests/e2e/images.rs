@@ -3,6 +3,7 @@
 mod build;
 mod built_code;
 mod engine;
+mod history;
 mod load;
 mod pruning;
 pub(crate) mod registry;

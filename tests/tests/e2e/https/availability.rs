@@ -3,6 +3,7 @@
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use rustix::process::{Pid, Signal, kill_process};
@@ -17,6 +18,8 @@ use super::site::{PYTHON, Running, Site};
 use crate::{START_WAIT, WAIT};
 
 const HEALTH: &str = "/.well-known/shoal/health";
+/// `RestartSec` of the unit.
+const RESTART_DELAY: Duration = Duration::from_secs(1);
 
 #[test]
 #[ignore = "needs root"]
@@ -106,6 +109,37 @@ fn the_health_path_fails_without_backends_and_not_without_a_quorum() -> Result<(
 
         lab.heal(&[2, 3])?;
         far.expect_soon("", HEALTH, "HTTP/2 200")
+    })
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_crashed_daemon_that_is_restarted_refuses_no_visitor_and_keeps_its_task() -> Result<()> {
+    on_three_nodes(|lab| {
+        let _managers = manage_daemons(lab)?;
+        let site = open_shop(lab, 1)?;
+        let tasks = site.shoal("service ps -q shop_web")?;
+
+        for node in lab.nodes() {
+            node.kill_daemon()?;
+            let mut visitors = Vec::new();
+            for node in 1..=3 {
+                let flags = "--fail -o /dev/null -w %{http_code}";
+                visitors.push(site.spawn(Site { node, ..site }.curl_command(flags, "/"))?);
+            }
+
+            std::thread::sleep(RESTART_DELAY);
+            node.start_and_wait(START_WAIT)?;
+            visitors
+                .iter_mut()
+                .try_for_each(|visitor| visitor.expect_line("200"))?;
+            site.wait_status("")?;
+        }
+        ensure!(
+            site.shoal("service ps -q shop_web")? == tasks,
+            "a task was replaced"
+        );
+        Ok(())
     })
 }
 

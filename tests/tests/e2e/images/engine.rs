@@ -75,7 +75,7 @@ fn reload(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-fn docker(node: Node<'_>, arguments: &[&str]) -> Result<String> {
+pub(super) fn docker(node: Node<'_>, arguments: &[&str]) -> Result<String> {
     let mut docker = Command::new("docker");
     docker
         .arg(format!("--host=unix://{}", node.socket().display()))

@@ -2,7 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::net::{Ipv6Addr, SocketAddr};
+use std::net::{Ipv6Addr, SocketAddr, TcpListener, TcpStream};
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -79,7 +80,42 @@ fn talk(lab: &Lab) -> Result<()> {
         .context("no virtual address")?;
     get(shop, own).context("the only task of a service asks for its own name")?;
     ensure!(shop.resolve("http")?.is_some(), "IPv4 is gone");
+    reaches_outside(lab, shop)?;
     loses_a_node(lab, shop, &http)
+}
+
+/// Checks that a task reaches another machine from its own machine's address, unless its network is internal.
+fn reaches_outside(lab: &Lab, shop: &Place) -> Result<()> {
+    let other = lab.node(shop.node % 3 + 1);
+    let server = http::in_namespace(other.namespace().as_deref(), || {
+        Ok(TcpListener::bind((other.address(), 0))?)
+    })?;
+    let address = server.local_addr()?;
+    let connect = |namespace: &Path| {
+        http::in_namespace(Some(namespace), || {
+            Ok(TcpStream::connect_timeout(&address, WAIT)?)
+        })
+    };
+
+    let _connection = connect(&shop.namespace).context("failed to reach another machine")?;
+    ensure!(server.accept()?.1.ip() == lab.node(shop.node).address());
+
+    let shoal = lab.node(1).shoal();
+    shoal.ok(&[
+        "network",
+        "create",
+        "-d",
+        "overlay",
+        "--ipv6",
+        "--internal",
+        "closed",
+    ])?;
+    shoal.ok(&[&CREATE[..], &["--name=inner", "--network=closed", IMAGE]].concat())?;
+    // Some engines resolve no name in an internal network.
+    let task = shoal.ok(&["service", "ps", "--quiet", "--no-trunc", "inner"])?;
+    let inner = super::overlay::namespace(task.trim())?.context("its task does not run")?;
+    ensure!(connect(&inner).is_err());
+    Ok(())
 }
 
 /// Linux ignores router advertisements once it forwards IPv6, so a machine could lose its default route. Checks that

@@ -18,6 +18,7 @@ mod labels;
 pub(crate) mod laptop;
 mod mounts;
 mod overlap;
+mod removal;
 
 /// The job has to complete before `web` is created, and `web` has to be healthy before `late` is.
 const FILE: &str = r#"

@@ -21,6 +21,49 @@ fn replicas_are_spread_over_zones_and_get_their_own_resources() -> Result<()> {
     )
 }
 
+#[test]
+#[ignore = "needs root"]
+fn tasks_cannot_reserve_the_memory_that_is_kept_for_the_system() -> Result<()> {
+    let lab = formed(1)?;
+    check(&lab, reserve_memory(&lab))
+}
+
+fn reserve_memory(lab: &Lab) -> Result<()> {
+    let node = lab.node(1);
+    let shoal = node.shoal();
+    let total = shoal.ok(&[
+        "node",
+        "inspect",
+        "--format={{.Description.Resources.MemoryBytes}}",
+        "n1",
+    ])?;
+    let reserved = total.trim().parse::<u64>()? - (100 << 20);
+    node.stop()?;
+    node.start_with(&[format!("--reserved-memory={reserved}")])?;
+    node.wait_answers(START_WAIT)?;
+
+    shoal.ok(&[
+        "service",
+        "create",
+        "-d",
+        "--name=big",
+        "--reserve-memory=101m",
+        IMAGE,
+    ])?;
+    wait_until("the task fits nowhere", WAIT, || {
+        Ok(shoal
+            .ok(&["service", "ps", "--no-trunc", "big"])?
+            .contains("insufficient resources"))
+    })?;
+    shoal
+        .ok(&[
+            &CREATE[..],
+            &["--name=small", "--reserve-memory=100m", IMAGE],
+        ]
+        .concat())
+        .map(drop)
+}
+
 fn spread(lab: &Lab) -> Result<()> {
     let shoal = lab.node(1).shoal();
     for (node, zone) in [("n1", "zone=a"), ("n2", "zone=a"), ("n3", "zone=b")] {

@@ -283,3 +283,20 @@ fn replacing_the_dead_voter_does_not_delay_the_failover() {
     run.sim.crash_machine(primary);
     assert!(run.seconds_until_writer(standby) <= 45);
 }
+
+#[test]
+fn a_copy_is_promoted_after_a_long_power_failure_of_all() {
+    for seed in 0..3 {
+        let mut run = Run::new(seed, 3, create("promote", &[]));
+        run.advance(5);
+        let (_, [primary, standby]) = run.record();
+
+        run.sim.crash_all();
+        run.advance(600);
+        (0..3)
+            .filter(|host| *host != primary)
+            .for_each(|host| run.sim.start(host));
+        run.advance_with_one_writer(90, "after the power failure");
+        assert_eq!(run.writers(), [standby], "seed {seed}");
+    }
+}

@@ -140,14 +140,19 @@ impl Registry {
         format!("{}/{REPOSITORY}:{tag}", self.address)
     }
 
-    /// Runs the client on a node, for a user who has logged in at the registry with `password`.
-    pub fn shoal(&self, node: Node<'_>, password: &str, args: &[&str]) -> Result<Output> {
+    /// Stores a login with this password, and returns the value for `DOCKER_CONFIG`.
+    pub fn log_in(&self, password: &str) -> Result<PathBuf> {
         let auth = STANDARD.encode(format!("{USER}:{password}"));
         let config = json!({"auths": {self.address.to_string(): {"auth": auth}}});
         fs::write(
             self.directory.path().join("config.json"),
             config.to_string(),
         )?;
+        Ok(self.directory.path().to_owned())
+    }
+
+    /// Runs the client on a node, for a user who has logged in at the registry with `password`.
+    pub fn shoal(&self, node: Node<'_>, password: &str, args: &[&str]) -> Result<Output> {
         let shoal = node.shoal();
         let mut command = Command::new(&shoal.binary);
         command
@@ -156,7 +161,7 @@ impl Registry {
             .args(args);
         run(
             {
-                command.env("DOCKER_CONFIG", self.directory.path());
+                command.env("DOCKER_CONFIG", self.log_in(password)?);
                 command
             },
             COMMAND_WAIT,

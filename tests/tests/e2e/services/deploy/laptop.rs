@@ -15,6 +15,8 @@ use crate::WAIT;
 /// alone, since the nodes of a test cluster share the machine's file system.
 pub(crate) struct Laptop {
     pub(crate) shoal: Shoal,
+    /// The directory with the user's registry logins.
+    pub(crate) docker_config: Option<PathBuf>,
     image: String,
     files: tempfile::TempDir,
     mount_point: tempfile::TempDir,
@@ -25,6 +27,7 @@ impl Laptop {
         let shoal = lab.node(1).shoal();
         Ok(Self {
             shoal,
+            docker_config: None,
             image: image.to_owned(),
             files: tempfile::tempdir()?,
             mount_point: tempfile::tempdir()?,
@@ -68,7 +71,12 @@ impl Laptop {
             .arg(self.files.path())
             .arg(self.mount_point.path())
             .arg(client.get_program())
-            .args(client.get_args());
+            .args(client.get_args())
+            .envs(
+                self.docker_config
+                    .iter()
+                    .map(|path| ("DOCKER_CONFIG", path)),
+            );
         run(command, limit)
     }
 

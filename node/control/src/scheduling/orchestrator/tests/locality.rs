@@ -651,3 +651,22 @@ fn a_volume_counts_as_new_only_while_all_nodes_list_all_of_theirs() {
         );
     }
 }
+
+#[test]
+fn a_task_does_not_follow_a_namesake_when_its_volume_drops_off_a_full_list() {
+    let mut world = World::new(3, &with_volume(1, "a", "db", ""));
+    world.set_volumes(2, &["db"]);
+    world.settle();
+
+    let names = Vec::from_iter((0..12_000).map(|number| format!("preview{number}_db")));
+    world.set_volumes(2, &Vec::from_iter(names.iter().map(String::as_str)));
+    world.set_volumes(3, &["db"]);
+    world.set(&with_volume(1, "b", "db", ""));
+    world.settle();
+    assert!(
+        world
+            .current()
+            .iter()
+            .all(|(_, task)| task.node != Some(NodeId(3)))
+    );
+}

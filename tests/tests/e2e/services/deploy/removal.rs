@@ -1,0 +1,52 @@
+//! `stack rm --volumes`.
+
+use anyhow::{Result, ensure};
+use shoal_tests::lab::Lab;
+
+use super::laptop::Laptop;
+use crate::{check, formed, load_busybox};
+
+const SERVICES: &str = "
+services:
+  db: {<<: *idle, volumes: ['own:/own', 'shared:/shared', 'app_external:/external', '/anonymous', './data:/data']}
+volumes: {own: , shared: , app_external: {external: true}}
+";
+
+#[test]
+#[ignore = "needs root"]
+fn only_the_stacks_own_volumes_are_deleted_and_only_with_consent() -> Result<()> {
+    let lab = formed(1)?;
+    check(&lab, remove(&lab))
+}
+
+fn remove(lab: &Lab) -> Result<()> {
+    let image = load_busybox(lab)?;
+    let laptop = Laptop::new(lab, &image)?;
+    let shoal = &laptop.shoal;
+    shoal.ok(&["volume", "create", "--node=n1", "app_external"])?;
+    laptop.compose(SERVICES)?;
+    laptop.deploy(&[])?;
+    shoal.ok(&[
+        "service",
+        "create",
+        "-d",
+        "--name=other",
+        "--replicas=0",
+        "--mount=source=app_shared,target=/s",
+        &image,
+    ])?;
+
+    let unasked = laptop.stack(&["rm", "--volumes", "app"])?;
+    ensure!(
+        unasked.code == 1 && unasked.stderr.contains("--yes"),
+        "{unasked:?}"
+    );
+    laptop.expect("db", "echo runs", "runs")?;
+
+    laptop
+        .stack(&["rm", "--volumes", "--yes", "app"])?
+        .success()?;
+    let left = shoal.ok(&["volume", "ls", "-q"])?;
+    ensure!(left == "app_external\napp_shared\n", "{left}");
+    Ok(())
+}

@@ -647,6 +647,18 @@ impl Config {
         }
     }
 
+    /// Returns the flags for a process that logs as this one does.
+    pub fn log_flags(&self) -> Vec<String> {
+        let format = match self.log_format {
+            LogFormat::Text => "text",
+            LogFormat::Json => "json",
+        };
+        vec![
+            format!("--log-level={}", self.log_level),
+            format!("--log-format={format}"),
+        ]
+    }
+
     /// Returns the rules for garbage collection of unused images.
     pub fn image_rules(&self) -> GcPolicy {
         GcPolicy {

@@ -22,7 +22,7 @@ use shoal_control::network::routes::{Backend, Route, RouteTable};
 use shoal_protocol::spec::{PortSettings, PublishedPort, Transport};
 use shoal_protocol::subnet::Subnet;
 use shoal_protocol::{NodeId, ServiceId, TaskId, Time};
-use shoal_proxy::{Budget, Proxy};
+use shoal_proxy::Budget;
 use shoal_semaphore::FairSemaphore;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::runtime::Handle;
@@ -32,8 +32,8 @@ use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-mod connector;
 mod datagrams;
+mod findings;
 mod forward;
 mod forwarders;
 mod http_routes;
@@ -42,6 +42,7 @@ mod memory;
 pub mod metrics;
 mod permit;
 mod port;
+pub mod proxy_process;
 mod relay;
 mod shutdown;
 mod standalone;
@@ -49,13 +50,15 @@ mod trunk;
 pub mod tunnel;
 mod udp;
 
+pub use findings::TaskFindings;
 pub use forwarders::Forwarders;
-pub use http_routes::{Certificates, TaskFindings};
+pub use http_routes::Certificates;
 
 use crate::connection_tracker::{Connection, ConnectionTracker};
 use metrics::IngressMetrics;
 use permit::ConnectionPool;
 use port::Port;
+use proxy_process::ProxyProcess;
 use shutdown::Phase;
 use tunnel::{Refusal, TunnelError};
 use udp::Upstream;
@@ -140,6 +143,8 @@ pub struct IngressConfig {
     /// The subnet of this node's containers, if host-mode ports can be proxied transparently (keeping the client's
     /// source address). Clients inside this subnet are excluded.
     pub transparent_subnet: Option<Subnet>,
+    /// The flags that make the HTTP proxy's process log as the daemon does.
+    pub proxy_log_flags: Vec<String>,
 }
 
 impl fmt::Debug for IngressConfig {
@@ -183,6 +188,10 @@ struct Shared {
     trunks_served: TaskTracker,
     buffers: Arc<Budget>,
     phase: watch::Sender<Phase>,
+    http: watch::Receiver<Arc<HttpTable>>,
+    proxy: ProxyProcess,
+    /// The findings as the proxy has sent them, and the part that is published.
+    reported_findings: watch::Sender<TaskFindings>,
     task_findings: watch::Sender<TaskFindings>,
     flows_served: Semaphore,
     metrics: Arc<IngressMetrics>,
@@ -211,7 +220,6 @@ pub struct Ingress;
 pub struct IngressHandle {
     desired: Arc<watch::Sender<DesiredPorts>>,
     http: watch::Sender<Arc<HttpTable>>,
-    proxy: Proxy,
     shared: Arc<Shared>,
 }
 
@@ -227,7 +235,11 @@ impl Ingress {
     /// Starts an ingress without ports on the current tokio runtime.
     pub fn spawn(config: IngressConfig, tunnels: Arc<dyn Tunnels>) -> IngressHandle {
         let tunnels_max = TUNNELS_MAX.min(descriptors_max() / 5 * 3);
+        let (http, tables) = watch::channel(Arc::default());
         let shared = Arc::new(Shared {
+            http: tables,
+            proxy: ProxyProcess::default(),
+            reported_findings: watch::Sender::default(),
             pool: ConnectionPool::new(config.connections_max),
             distances: RwLock::default(),
             peer_pools: Mutex::default(),
@@ -252,12 +264,9 @@ impl Ingress {
         let (desired, changes) = watch::channel(DesiredPorts::default());
         tokio::spawn(reconcile_ports(shared.clone(), changes));
 
-        let (http, tables) = watch::channel(Arc::default());
-        let proxy = http_routes::new_proxy(&shared);
-        tokio::spawn(http_routes::run(shared.clone(), proxy.clone(), tables));
+        tokio::spawn(http_routes::run(shared.clone()));
 
         IngressHandle {
-            proxy,
             desired: Arc::new(desired),
             http,
             shared,
@@ -285,7 +294,6 @@ impl IngressHandle {
     /// Sets the round-trip time to a node, so that ports and routes can prefer nearby backends.
     pub fn set_distance(&self, node: NodeId, round_trip: Duration) {
         self.shared.distances.write().insert(node, round_trip);
-        http_routes::apply_distances(&self.shared, &self.proxy);
     }
 
     /// Returns a watch on the ports that could not be opened, with the reason for each.
@@ -307,6 +315,19 @@ impl IngressHandle {
     /// route, at exactly that port. It ends when its task exits, or when `gone` signals that the other node dropped it.
     pub async fn serve_tunnel(
         &self,
+        stream: impl TunnelStream,
+        gone: impl Future<Output = ()>,
+    ) -> Result<(), TunnelError> {
+        let find = |task, port| {
+            self.published_backend(Transport::Tcp, task, port)
+                .or_else(|| self.routed_backend(task, port))
+        };
+        self.serve_tunnel_to(find, stream, gone).await
+    }
+
+    async fn serve_tunnel_to(
+        &self,
+        find: impl Fn(TaskId, u16) -> Option<SocketAddr>,
         mut stream: impl TunnelStream,
         gone: impl Future<Output = ()>,
     ) -> Result<(), TunnelError> {
@@ -317,8 +338,12 @@ impl IngressHandle {
         };
 
         metrics.tunnels_served.add(1);
-        let result =
-            tunnel::serve_tunnel(stream, |task, port| self.connection(task, port), gone).await;
+        let result = tunnel::serve_tunnel(
+            stream,
+            |task, port| self.connection(task, find(task, port)),
+            gone,
+        )
+        .await;
         if matches!(result, Err(TunnelError::Refused(_))) {
             metrics.tunnels_refused.add(1);
         }
@@ -332,12 +357,14 @@ impl IngressHandle {
         trunk::serve(stream, buffers, |channel| self.spawn_tunnel(channel)).await;
     }
 
-    /// Serves a channel of a trunk as a tunnel, in its own tokio task.
+    /// Serves a channel of a trunk as a tunnel, in its own tokio task. Trunks come from the HTTP proxy's process, so
+    /// they reach no published port.
     fn spawn_tunnel(&self, channel: trunk::Channel) {
         let ingress = self.clone();
         tokio::spawn(async move {
             let gone = channel.gone().cancelled_owned();
-            if let Err(error) = ingress.serve_tunnel(channel, gone).await {
+            let find = |task, port| ingress.routed_backend(task, port);
+            if let Err(error) = ingress.serve_tunnel_to(find, channel, gone).await {
                 tracing::debug!(%error, "tunnel failed");
             }
         });
@@ -353,7 +380,7 @@ impl IngressHandle {
 
         metrics.tunnels_served.add(1);
         let result = datagrams::serve(stream, |task, port| {
-            self.local_backend(Transport::Udp, task, port)
+            self.published_backend(Transport::Udp, task, port)
         })
         .await;
         if matches!(result, Err(TunnelError::Refused(_))) {
@@ -362,8 +389,12 @@ impl IngressHandle {
         result
     }
 
-    /// Returns the address of a local task and counts a connection to it.
-    fn connection(&self, task: TaskId, port: u16) -> Result<(SocketAddr, Connection), Refusal> {
+    /// Counts a connection to a local task, if its address was found.
+    fn connection(
+        &self,
+        task: TaskId,
+        address: Option<SocketAddr>,
+    ) -> Result<(SocketAddr, Connection), Refusal> {
         let tracker = &self.shared.config.tracker;
         let exceeds_share =
             tracker.open(task) > TASK_FACTOR * self.shared.tunnels_served.available_permits();
@@ -371,21 +402,23 @@ impl IngressHandle {
             return Err(Refusal::Busy);
         }
 
-        let address = self
-            .local_backend(Transport::Tcp, task, port)
-            .ok_or(Refusal::NoSuchTask)?;
+        let address = address.ok_or(Refusal::NoSuchTask)?;
         let connection = tracker.connect(task).ok_or(Refusal::NoSuchTask)?;
         Ok((address, connection))
     }
 
-    /// Returns the address of a local task that is not draining, if a published port or an HTTP route targets `port`.
-    fn local_backend(&self, transport: Transport, task: TaskId, port: u16) -> Option<SocketAddr> {
+    /// Returns the address of a local task that is not draining, if a published port targets `port`.
+    fn published_backend(
+        &self,
+        transport: Transport,
+        task: TaskId,
+        port: u16,
+    ) -> Option<SocketAddr> {
         if self.shared.config.tracker.is_draining(task) {
             return None;
         }
 
         let desired = self.desired.borrow();
-        let http = self.http.borrow();
         for (published, route) in &desired.table {
             if published.transport == transport
                 && let Some(address) = self.local_address(route.backends.get(&task), port)
@@ -394,12 +427,12 @@ impl IngressHandle {
             }
         }
 
-        if transport != Transport::Tcp {
-            return None;
-        }
-        http.routes
-            .iter()
-            .find_map(|(_, upstream)| self.local_address(upstream.backends.get(&task), port))
+        None
+    }
+
+    fn routed_backend(&self, task: TaskId, port: u16) -> Option<SocketAddr> {
+        self.shared
+            .routed_address(self.shared.config.node, task, port)
     }
 
     /// Returns the address of a backend if it is on this node and has this port.

@@ -5,11 +5,12 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::ExitCode;
 
 use anyhow::Context;
-use clap::CommandFactory;
+use clap::{CommandFactory, Parser};
 use shoal_api::server::listen::Tls;
 use shoal_containers::embedded::shutdown::stop_all;
 use shoal_node::config::file::{LoadError, Loaded, load};
 use shoal_node::config::{Config, LogFormat, ShowConfig, preflight};
+use shoal_node::ingress::proxy_process::child;
 use shoal_node::{host_check, log_targets, main_thread};
 use shoal_volumes::standby::{freezer, watchdog};
 use tracing_subscriber::EnvFilter;
@@ -42,6 +43,7 @@ fn main() -> ExitCode {
         }
         Some(freezer::SUBCOMMAND) => return freezer::main(arguments),
         Some(watchdog::SUBCOMMAND) => return watchdog::main(),
+        Some(child::SUBCOMMAND) => return run_proxy(arguments.collect()),
         Some("man") => return write_man(arguments.next()),
         Some(_) | None => {}
     }
@@ -190,6 +192,24 @@ fn check_host(config: &Config) -> ExitCode {
         ExitCode::SUCCESS
     } else {
         ExitCode::FAILURE
+    }
+}
+
+/// Runs the HTTP proxy for a daemon. The arguments are the node's ID and the flags for logging. It reads no
+/// configuration file, which may contain a token.
+fn run_proxy(arguments: Vec<String>) -> ExitCode {
+    let Some(Ok(node)) = arguments.first().map(|id| id.parse()) else {
+        eprintln!("shoald: the daemon starts the proxy itself");
+        return ExitCode::from(2);
+    };
+
+    // The ID takes the place of the program's name.
+    match log_to_stderr(&Config::parse_from(arguments)).and_then(|()| Ok(child::run(node)?)) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            tracing::error!("the HTTP proxy failed: {error:#}");
+            ExitCode::FAILURE
+        }
     }
 }
 

@@ -104,6 +104,22 @@ pub fn decode_lenient<T: DeserializeOwned>(frame: &[u8]) -> Result<T, CodecError
     decode_with_trailing(frame).map(|(value, _)| value)
 }
 
+/// Encodes a message for another process of the same executable. It has neither a version nor the limit of a frame.
+pub fn encode_local<T: Serialize>(value: &T) -> Result<Vec<u8>, CodecError> {
+    bincode::serde::encode_to_vec(value, bincode::config::standard()).map_err(|error| {
+        CodecError::Malformed {
+            reason: error.to_string(),
+        }
+    })
+}
+
+/// Decodes such a message. It gives no reason for a failure, as that could quote the message.
+pub fn decode_local<T: DeserializeOwned, const BYTES_MAX: usize>(body: &[u8]) -> Option<T> {
+    let config = bincode::config::standard().with_limit::<BYTES_MAX>();
+    let (value, used) = bincode::serde::decode_from_slice(body, config).ok()?;
+    (used == body.len()).then_some(value)
+}
+
 /// Decodes a value, and returns it with the size of the fields that a later version added.
 fn decode_with_trailing<T: DeserializeOwned>(frame: &[u8]) -> Result<(T, usize), CodecError> {
     if frame.len() > FRAME_BYTES_MAX {

@@ -221,6 +221,9 @@ pub trait ShoalBackend {
     /// Requests the root of a route from one of its tasks. Returns `None` if there is no such route.
     async fn check_route(&self, request: &CheckRequest) -> Result<Option<CheckResult>, ApiError>;
 
+    /// Fetches the metrics of the HTTP proxy's process, if one runs.
+    async fn refresh_http_metrics(&self) {}
+
     /// Marks HTTPS keys as due for replacement.
     async fn renew_certificates(&self, request: RenewRequest) -> Result<(), ApiError>;
 

@@ -240,6 +240,7 @@ fn set_by_state(family: &Family<StateLabels, Count>, state: &'static str, count:
 
 /// `GET /metrics`.
 pub(super) async fn scrape(State(api): State<Api>) -> Result<impl IntoResponse, ApiError> {
+    api.backend.refresh_http_metrics().await;
     refresh_cluster_metrics(&api).await;
 
     let text = api

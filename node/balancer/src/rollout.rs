@@ -1,7 +1,9 @@
 //! The role of an HTTP route's backend while its service is updated.
 
+use serde::{Deserialize, Serialize};
+
 /// What the proxy needs to know about a backend during an update. The default means that no update is in progress.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rollout {
     /// Backends with the same number run the same version.
     pub version: usize,
@@ -10,7 +12,7 @@ pub struct Rollout {
 }
 
 /// Which requests a backend receives.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Role {
     /// Its share of all requests.
     #[default]
@@ -22,7 +24,7 @@ pub enum Role {
 }
 
 /// How a proxy judges a backend.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Scrutiny {
     /// Not at all. These backends are the baseline for the others.
     #[default]

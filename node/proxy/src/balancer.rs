@@ -32,7 +32,7 @@ pub(crate) type UpstreamKey = (Endpoint, Protocol, Option<ServerName<'static>>);
 pub(crate) struct Upstream {
     pub(crate) endpoint: Endpoint,
     pub(crate) protocol: Protocol,
-    pub(crate) name: Arc<str>,
+    pub(crate) name: String,
     pub(crate) is_local: bool,
     /// One for each worker.
     pub(crate) pools: Box<[Arc<Pool>]>,

@@ -22,6 +22,15 @@ const HOPS_MAX: usize = 16;
 pub(crate) struct TrustedProxies(pub(crate) Vec<IpNet>);
 
 impl TrustedProxies {
+    pub(crate) fn new(ranges: &[(IpAddr, u8)]) -> Self {
+        Self(
+            ranges
+                .iter()
+                .flat_map(|(address, prefix)| IpNet::new(*address, *prefix))
+                .collect(),
+        )
+    }
+
     pub(crate) fn contains(&self, address: IpAddr) -> bool {
         self.0.iter().any(|network| network.contains(&address))
     }

@@ -239,7 +239,7 @@ fn health(shared: &Shared, head: &Parts) -> Response<Content> {
 
     let (status, state) = if shared.is_shutting_down.load(Relaxed) {
         (StatusCode::SERVICE_UNAVAILABLE, "shutting down")
-    } else if shared.router.borrow().is_cut_off(&host) {
+    } else if shared.is_stranded.load(Relaxed) || shared.router.borrow().is_cut_off(&host) {
         (StatusCode::SERVICE_UNAVAILABLE, "cut off")
     } else {
         (StatusCode::OK, "ok")

@@ -47,7 +47,7 @@ pub use budget::{Budget, Grant, Share};
 pub use config::{Config, Connector, Limits};
 pub use handler::HEALTH_PATH;
 pub use listener::Proxy;
-pub use metrics::Metrics;
+pub use metrics::{Metrics, MetricsCollector, MetricsSnapshot};
 pub use shoal_balancer::judge::Verdict;
 pub use stream::{Stream, guarded};
 pub use table::{Backend, Endpoint, Protocol, Route, Scheme, Table};

@@ -144,6 +144,11 @@ impl Proxy {
         self.shared.is_shutting_down.store(true, Relaxed);
     }
 
+    /// Makes the health path fail for as long as the connector cannot work.
+    pub fn set_stranded(&self, is_stranded: bool) {
+        self.shared.is_stranded.store(is_stranded, Relaxed);
+    }
+
     /// Waits, after the listeners have been closed, until all connections have ended or only idle ones are left.
     pub async fn drained(&self) {
         let mut last_busy = Instant::now();
@@ -173,6 +178,9 @@ impl Proxy {
             let result =
                 accepted.and_then(|(socket, peer)| self.spawn(socket, peer.ip(), scheme, &closing));
             if let Err(error) = result {
+                if error.kind() == io::ErrorKind::InvalidInput {
+                    return Ok(()); // the owner has shut the listener down
+                }
                 self.shared.metrics.accept_errors.inc();
                 if next_warning <= Instant::now() {
                     warn!(%error, "failed to accept an HTTP connection; check the daemon's limit on open files");

@@ -1,5 +1,6 @@
 //! The proxy's metrics. Labels come from the table and never from a request, so clients cannot add series.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, Weak};
@@ -10,7 +11,8 @@ use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::{ConstCounter, Counter};
-use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
+use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
 
@@ -31,7 +33,11 @@ const LATENCY_BOUNDS: [f64; 13] = [
     f64::INFINITY,
 ];
 
-type Labels = [(&'static str, String); 2];
+/// Upper bound on a label, which is repeated in each series of its route.
+const LABEL_BYTES_MAX: usize = 1024;
+
+/// The route and the service.
+type Labels = [String; 2];
 
 /// The counters of a proxy.
 #[derive(Debug, Default)]
@@ -51,10 +57,26 @@ pub struct Metrics {
 #[derive(Debug, Default)]
 pub(crate) struct RouteMetrics(Mutex<Counts>);
 
-#[derive(Debug, Clone, Default)]
+/// The values of [`Metrics`] at one time.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct MetricsSnapshot {
+    routes: Vec<(Labels, Counts)>,
+    connections: i64,
+    connections_dropped: u64,
+    handshakes: u64,
+    handshakes_failed: u64,
+    retries: u64,
+    accept_errors: u64,
+}
+
+/// Exports the last snapshot, which may come from another process.
+#[derive(Debug)]
+pub struct MetricsCollector(Mutex<MetricsSnapshot>);
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 struct Counts {
     statuses: BTreeMap<u16, u64>,
-    errors: BTreeMap<&'static str, u64>,
+    errors: BTreeMap<Cow<'static, str>, u64>,
     latencies: [u64; LATENCY_BOUNDS.len()],
     latency_sum: Duration,
 }
@@ -76,6 +98,19 @@ impl Metrics {
             .retain(|_, metrics| metrics.strong_count() > 0);
     }
 
+    /// Returns the current values.
+    pub fn snapshot(&self) -> MetricsSnapshot {
+        MetricsSnapshot {
+            routes: self.used_routes(),
+            connections: self.connections.get(),
+            connections_dropped: self.connections_dropped.get(),
+            handshakes: self.handshakes.get(),
+            handshakes_failed: self.handshakes_failed.get(),
+            retries: self.retries.get(),
+            accept_errors: self.accept_errors.get(),
+        }
+    }
+
     fn used_routes(&self) -> Vec<(Labels, Counts)> {
         let routes = self.routes.lock();
         let all = routes.iter().filter_map(|(labels, route)| {
@@ -88,7 +123,10 @@ impl Metrics {
             .statuses
             .entry(Error::NoRoute.status().as_u16())
             .or_default();
-        unrouted.errors.entry(Error::NoRoute.kind()).or_default();
+        unrouted
+            .errors
+            .entry(Error::NoRoute.kind().into())
+            .or_default();
 
         all.filter(|(_, counts)| !counts.statuses.is_empty())
             .chain([(labels("", ""), unrouted)])
@@ -103,69 +141,93 @@ impl RouteMetrics {
         let mut counts = self.0.lock();
         *counts.statuses.entry(status).or_default() += 1;
         if let Some(error) = error {
-            *counts.errors.entry(error.kind()).or_default() += 1;
+            *counts.errors.entry(error.kind().into()).or_default() += 1;
         }
         counts.latencies[LATENCY_BOUNDS.partition_point(|bound| *bound < seconds)] += 1;
         counts.latency_sum += latency;
     }
 }
 
-impl Collector for Metrics {
+impl MetricsCollector {
+    /// Replaces the snapshot. The encoder does not escape labels, so routes are left out whose labels could forge a series.
+    pub fn replace(&self, mut snapshot: MetricsSnapshot) {
+        snapshot.routes.retain(|(labels, counts)| {
+            let mut texts = labels
+                .iter()
+                .map(String::as_str)
+                .chain(counts.errors.keys().map(AsRef::as_ref));
+            let total = counts.latencies.into_iter().try_fold(0, u64::checked_add);
+            total.is_some()
+                && texts
+                    .all(|text| text.len() <= LABEL_BYTES_MAX && !text.contains(['"', '\\', '\n']))
+        });
+        *self.0.lock() = snapshot;
+    }
+}
+
+impl Default for MetricsCollector {
+    fn default() -> Self {
+        Self(Mutex::new(Metrics::default().snapshot()))
+    }
+}
+
+impl Collector for MetricsCollector {
     fn encode(&self, mut encoder: DescriptorEncoder) -> fmt::Result {
-        let routes = self.used_routes();
+        let snapshot = self.0.lock();
+        let routes = &snapshot.routes;
 
         let requests = (
             "shoal_http_requests",
             "HTTP requests, by route and status code",
             "code",
         );
-        encode_counters(&mut encoder, requests, &routes, |counts| &counts.statuses)?;
+        encode_counters(&mut encoder, requests, routes, |counts| &counts.statuses)?;
 
         let errors = (
             "shoal_http_errors",
             "Error responses generated by the proxy itself, by route and cause",
             "error",
         );
-        encode_counters(&mut encoder, errors, &routes, |counts| &counts.errors)?;
+        encode_counters(&mut encoder, errors, routes, |counts| &counts.errors)?;
 
-        encode_latencies(&mut encoder, &routes)?;
-        self.encode_totals(&mut encoder)
+        encode_latencies(&mut encoder, routes)?;
+        snapshot.encode_totals(&mut encoder)
     }
 }
 
-impl Metrics {
+impl MetricsSnapshot {
     /// Encodes the metrics that have no route label.
     fn encode_totals(&self, encoder: &mut DescriptorEncoder) -> fmt::Result {
         let totals: [(_, _, &dyn EncodeMetric); 6] = [
             (
                 "shoal_http_accept_errors",
                 "Attempts to accept a client connection that failed",
-                &self.accept_errors,
+                &ConstCounter::new(self.accept_errors),
             ),
             (
                 "shoal_http_connections",
                 "Open client connections of the proxy",
-                &self.connections,
+                &ConstGauge::new(self.connections),
             ),
             (
                 "shoal_http_connections_dropped",
                 "Client connections closed at a limit",
-                &self.connections_dropped,
+                &ConstCounter::new(self.connections_dropped),
             ),
             (
                 "shoal_http_tls_handshakes",
                 "TLS handshakes that succeeded",
-                &self.handshakes,
+                &ConstCounter::new(self.handshakes),
             ),
             (
                 "shoal_http_tls_handshakes_failed",
                 "TLS handshakes that failed",
-                &self.handshakes_failed,
+                &ConstCounter::new(self.handshakes_failed),
             ),
             (
                 "shoal_http_retries",
                 "Requests sent again after a connection to a task failed",
-                &self.retries,
+                &ConstCounter::new(self.retries),
             ),
         ];
 
@@ -177,7 +239,7 @@ impl Metrics {
 }
 
 fn labels(route: &str, service: &str) -> Labels {
-    [("route", route.to_owned()), ("service", service.to_owned())]
+    [route.to_owned(), service.to_owned()]
 }
 
 fn encode_counters<K: ToString>(
@@ -189,7 +251,11 @@ fn encode_counters<K: ToString>(
     let mut family = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
     for ([route, service], counts) in routes {
         for (key, count) in counters(counts) {
-            let labels = [route.clone(), service.clone(), (label, key.to_string())];
+            let labels = [
+                ("route", route.clone()),
+                ("service", service.clone()),
+                (label, key.to_string()),
+            ];
             ConstCounter::new(*count).encode(family.encode_family(&labels)?)?;
         }
     }
@@ -205,12 +271,12 @@ fn encode_latencies(encoder: &mut DescriptorEncoder, routes: &[(Labels, Counts)]
         MetricType::Histogram,
     )?;
 
-    for (labels, counts) in routes {
+    for ([route, service], counts) in routes {
         let buckets: Vec<_> = LATENCY_BOUNDS.into_iter().zip(counts.latencies).collect();
         let sum = counts.latency_sum.as_secs_f64();
         let count = counts.latencies.iter().sum();
         family
-            .encode_family(labels)?
+            .encode_family(&[("route", route.as_str()), ("service", service)])?
             .encode_histogram::<NoLabelSet>(sum, count, &buckets, None)?;
     }
     Ok(())

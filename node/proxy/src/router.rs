@@ -98,7 +98,7 @@ impl Router {
             is_cut_off: cut_off,
             interim_certificate,
             challenges,
-            trusted_proxies: TrustedProxies(trusted_proxies),
+            trusted_proxies: TrustedProxies::new(&trusted_proxies),
             proxy_protocol,
         };
 

@@ -1,28 +1,30 @@
 //! The routes, backends and certificates that the owner tells the proxy to serve.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use ipnet::IpNet;
 use rustls::sign::CertifiedKey;
+use serde::{Deserialize, Serialize};
 use shoal_balancer::Rollout;
 
-/// All settings that may change while the proxy runs.
-#[derive(Debug, Clone, Default)]
+/// All settings that may change while the proxy runs. Keys are not serialized.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Table {
     /// Of two routes with the same host and path, the first is served.
     pub routes: Vec<Route>,
     /// Certificates, keyed by [`Route::host`].
+    #[serde(skip)]
     pub certificates: BTreeMap<String, Arc<CertifiedKey>>,
     /// The hosts whose HTTP-01 challenges the proxy responds to, each with the thumbprint of the ACME account.
     pub challenges: BTreeMap<String, String>,
-    /// Proxies in front of this one, whose `X-Forwarded-*` headers are trusted.
-    pub trusted_proxies: Vec<IpNet>,
+    /// Proxies in front of this one, whose `X-Forwarded-*` headers are trusted: addresses with prefix lengths.
+    pub trusted_proxies: Vec<(IpAddr, u8)>,
     /// Whether trusted proxies may begin a connection with a PROXY protocol header.
     pub proxy_protocol: bool,
     /// The certificate that trusted proxies get for a name that has none, or if they send no SNI.
+    #[serde(skip)]
     pub interim_certificate: Option<Arc<CertifiedKey>>,
     /// Whether the health check fails for hosts that have no route.
     pub cut_off: bool,
@@ -32,7 +34,7 @@ pub struct Table {
 }
 
 /// A host and a path prefix, and the backends that serve them.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Route {
     /// In lowercase, without a trailing dot. `*.example.com` matches one label, unless that name has its own routes.
     pub host: String,
@@ -65,7 +67,7 @@ pub struct Route {
 }
 
 /// The protocol that the backends of a route speak.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Protocol {
     #[default]
     Http1,
@@ -76,11 +78,11 @@ pub enum Protocol {
 }
 
 /// A task behind a route.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Backend {
     pub endpoint: Endpoint,
     /// Name of the task in logs, such as `web.1`.
-    pub name: Arc<str>,
+    pub name: String,
     /// True if the task runs on this node; it is then preferred to an equally loaded one.
     pub local: bool,
     /// True if the task's node is suspect; it is then used only if no other one is left.
@@ -90,7 +92,7 @@ pub struct Backend {
 }
 
 /// Identifies a backend to the [`crate::Connector`]. The proxy only compares endpoints.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Endpoint {
     pub node: u128,
     pub task: u128,

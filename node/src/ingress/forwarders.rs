@@ -41,9 +41,16 @@ pub(super) struct LoadGuard(Arc<AtomicUsize>);
 impl Forwarders {
     /// Starts one thread per CPU.
     pub fn start() -> io::Result<Self> {
-        let count = thread::available_parallelism()
+        Self::with_threads(Self::default_count())
+    }
+
+    pub(super) fn default_count() -> usize {
+        thread::available_parallelism()
             .map_or(1, usize::from)
-            .min(FORWARDERS_MAX);
+            .min(FORWARDERS_MAX)
+    }
+
+    pub(super) fn with_threads(count: usize) -> io::Result<Self> {
         let forwarders = (0..count)
             .map(Forwarder::start)
             .collect::<io::Result<_>>()?;

@@ -1,61 +1,38 @@
-//! Runs the HTTP proxy on the ingress's threads: opens ports 80 and 443 while the table has them, passes it the
-//! routes, and reports what it observes about tasks.
+//! Tells the HTTP proxy's process what to serve: opens ports 80 and 443 while the table has them, and passes on the
+//! routes and certificates.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 use std::time::Duration;
 
-use ipnet::IpNet;
-use rustls::sign::CertifiedKey;
 use shoal_balancer::judge::Outcome;
-use shoal_containers::driver::Capacity;
 use shoal_control::network::http::table::{HttpTable, Upstream};
 use shoal_protocol::http::{
     BackendProtocol, CheckRequest, CheckResult, HTTPS_PORT, HttpRoute, TlsMode,
 };
 use shoal_protocol::spec::{PublishedPort, Transport};
-use shoal_protocol::value::{FAILING_TASKS_MAX, VERDICTS_MAX, Verdict};
 use shoal_protocol::{NodeId, TaskId};
-use shoal_proxy::{Backend, Endpoint, Limits, Protocol, Proxy, Route, Scheme, Table};
+use shoal_proxy::{Backend, Endpoint, Protocol, Route, Table};
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::connector::TaskConnector;
-use super::memory::Peak;
+use super::findings::{self, TaskFindings, printable};
+use super::proxy_process::messages::{Query, Reply};
+use super::proxy_process::{ProxyHealth, supervisor};
 use super::shutdown::Phase;
-use super::{IngressHandle, Shared, descriptors_max, listener};
+use super::{IngressHandle, Shared, listener, memory};
+use crate::certificates::bundle::Bundle;
 
-/// Interval at which the proxy's failing tasks and its load are read.
-const MONITOR_INTERVAL: Duration = Duration::from_secs(3);
-
-/// How long a task has to keep failing before it is reported to the cluster.
-const FAILING_MIN: Duration = Duration::from_secs(10);
-
+/// Timeouts for the proxy's process to check a route, which has a shorter timeout of its own, and to send its metrics.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(50);
+const METRICS_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long clients of port 443 wait in the backlog while a newly started daemon fetches its keys.
 const KEYS_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A self-signed certificate that names no site.
-static INTERIM_CERTIFICATE: LazyLock<Option<Arc<CertifiedKey>>> = LazyLock::new(|| {
-    let generated = rcgen::generate_simple_self_signed(["shoal.invalid".to_owned()]).ok()?;
-    let key = generated.signing_key.serialize_der().try_into().ok()?;
-    let chain = vec![generated.cert.into()];
-    let certified = CertifiedKey::from_der(chain, key, &shoal_tls::provider());
-    certified.ok().map(Arc::new)
-});
-
 /// The certificates that an ingress node serves, by host name.
-pub type Certificates = BTreeMap<String, Arc<CertifiedKey>>;
-
-/// What an ingress node has observed about tasks, for its status.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct TaskFindings {
-    /// The tasks that keep failing to respond or returning server errors, each with the cause.
-    pub failing: BTreeMap<TaskId, String>,
-    /// The verdicts on the new tasks of guarded updates.
-    pub verdicts: BTreeMap<TaskId, Verdict>,
-}
+pub type Certificates = BTreeMap<String, Arc<Bundle>>;
 
 impl IngressHandle {
     /// Replaces the HTTP routes. Client connections stay open.
@@ -78,6 +55,19 @@ impl IngressHandle {
         self.shared.task_findings.subscribe()
     }
 
+    /// Returns what `status` says about the proxy's process.
+    pub fn proxy_health(&self) -> ProxyHealth {
+        self.shared.proxy.health.lock().clone()
+    }
+
+    /// Fetches the metrics of the proxy's process for a scrape. If that fails, the last ones stay.
+    pub async fn refresh_http_metrics(&self) {
+        let reply = timeout(METRICS_TIMEOUT, self.shared.proxy.ask(Query::Metrics)).await;
+        if let Ok(Some(Reply::Metrics(snapshot))) = reply {
+            self.shared.metrics.http.replace(snapshot);
+        }
+    }
+
     /// Requests the check path of a route from one of its tasks. Returns `None` if there is no such route.
     pub async fn check_route(&self, request: &CheckRequest) -> Option<CheckResult> {
         let table = self.http.borrow().clone();
@@ -87,7 +77,8 @@ impl IngressHandle {
 
         let route = convert_route(route, upstream, &table, self.shared.config.node);
         let is_path_chosen = route.check.is_some();
-        let result = self.proxy.check(route).await;
+        let checked = timeout(CHECK_TIMEOUT, self.shared.check(route)).await;
+        let result = checked.unwrap_or_else(|_| Err("the HTTP proxy did not respond".to_owned()));
 
         let outcome = result
             .as_ref()
@@ -100,24 +91,49 @@ impl IngressHandle {
     }
 }
 
-pub(super) fn new_proxy(shared: &Arc<Shared>) -> Proxy {
-    let memory_bytes = Capacity::of_host().map_or(u64::MAX, |host| host.memory_bytes);
-    Proxy::new(shoal_proxy::Config {
-        runtimes: shared.config.forwarders.runtimes(),
-        connector: Arc::new(TaskConnector::new(shared.clone())),
-        metrics: shared.metrics.http.clone(),
-        limits: Limits::for_machine(descriptors_max() as u64, memory_bytes),
-        buffers: shared.buffers.clone(),
-    })
+impl Shared {
+    /// Returns the address of a task if it runs on `node`, and a route leads to this port of it.
+    pub(super) fn routed_address(
+        &self,
+        node: NodeId,
+        task: TaskId,
+        port: u16,
+    ) -> Option<SocketAddr> {
+        let table = self.http.borrow();
+        let mut backends = table
+            .routes
+            .iter()
+            .filter_map(|(_, upstream)| upstream.backends.get(&task));
+        let backend = backends.find(|backend| backend.node == node && backend.port == port)?;
+        Some(SocketAddr::new(backend.address, port))
+    }
+
+    /// Has the proxy check a route. If its process exits meanwhile, that says nothing about the route, so the next is asked.
+    async fn check(&self, route: Route) -> Result<u16, String> {
+        loop {
+            self.proxy.started().await;
+            match self.proxy.ask(Query::Check(Box::new(route.clone()))).await {
+                Some(Reply::Checked(result)) => return result.map_err(|cause| printable(&cause)),
+                Some(Reply::Done | Reply::Metrics(_)) => {
+                    return Err("the HTTP proxy sent a wrong reply".to_owned());
+                }
+                None => tokio::task::yield_now().await,
+            }
+        }
+    }
 }
 
 /// Applies each new table and set of certificates, until the last handle of the ingress is dropped.
-pub(super) async fn run(
-    shared: Arc<Shared>,
-    proxy: Proxy,
-    mut tables: watch::Receiver<Arc<HttpTable>>,
-) {
-    let _monitor = AbortOnDropHandle::new(tokio::spawn(monitor(shared.clone(), proxy.clone())));
+pub(super) async fn run(shared: Arc<Shared>) {
+    let forwarder = shared.config.forwarders.acceptor(HTTPS_PORT);
+    let _helpers = [
+        forwarder.spawn(supervisor::run(shared.clone())),
+        tokio::spawn(findings::publish(shared.clone())),
+        tokio::spawn(memory::release_after_peaks(shared.clone())),
+    ]
+    .map(AbortOnDropHandle::new);
+
+    let mut tables = shared.http.clone();
     let has_keys = watch::Sender::new(false);
     let mut certificates = shared.certificates.subscribe();
     let mut listeners: BTreeMap<u16, AbortOnDropHandle<()>> = BTreeMap::new();
@@ -130,9 +146,11 @@ pub(super) async fn run(
             .wanted
             .keys()
             .all(|host| served.contains_key(host));
-        proxy.apply(convert(&table, served, shared.config.node));
-        // The table carries no distances, so new backends would otherwise count as nearby.
-        apply_distances(&shared, &proxy);
+        shared.proxy.desired.send_modify(|desired| {
+            desired.is_needed |= !table.ports.is_empty();
+            desired.table = Arc::new(convert(&table, shared.config.node));
+            desired.certificates = served;
+        });
         // Port 443 waits for this, so it must not be set before the proxy has the certificates.
         has_keys.send_replace(is_complete);
 
@@ -142,16 +160,18 @@ pub(super) async fn run(
         for (port, listener) in unwanted {
             tracing::debug!(port, "closing the port of HTTP routes");
             listener.abort();
-            // Once the task has ended, its socket is closed and it cannot report another error.
+            // Once the task has ended, it cannot report another error.
             let _ = listener.await;
             shared.clear_port_error(tcp(port));
         }
 
         for &port in &table.ports {
             listeners.entry(port).or_insert_with(|| {
-                let acceptor = shared.config.forwarders.acceptor(port);
-                let listening = listen(shared.clone(), proxy.clone(), port, has_keys.subscribe());
-                AbortOnDropHandle::new(acceptor.spawn(listening))
+                AbortOnDropHandle::new(tokio::spawn(listen(
+                    shared.clone(),
+                    port,
+                    has_keys.subscribe(),
+                )))
             });
         }
 
@@ -165,72 +185,30 @@ pub(super) async fn run(
     }
 }
 
-/// Tells the proxy the round-trip time to each backend of its current table.
-pub(super) fn apply_distances(shared: &Shared, proxy: &Proxy) {
-    let distances = shared.distances.read();
-    proxy.set_distances(|node| distances.get(&NodeId(node)).copied().unwrap_or_default());
-}
-
-/// Publishes the proxy's findings about tasks, and releases memory after a load peak. A new verdict is published at
-/// once, as an update waits for it.
-async fn monitor(shared: Arc<Shared>, proxy: Proxy) {
-    let mut peak = Peak::default();
-    loop {
-        let _ = timeout(MONITOR_INTERVAL, proxy.verdicts_changed()).await;
-        peak.observe(proxy.requests() + shared.tunnels_in_use());
-
-        let findings = task_findings(&proxy);
-        if *shared.task_findings.borrow() != findings {
-            shared.task_findings.send_replace(findings);
-        }
-    }
-}
-
-fn task_findings(proxy: &Proxy) -> TaskFindings {
-    let mut findings = TaskFindings::default();
-    let failing = proxy.failing_tasks(FAILING_MIN).into_iter();
-    for (task, cause) in failing.take(FAILING_TASKS_MAX) {
-        findings.failing.insert(TaskId(task), cause);
-    }
-
-    for (task, verdict) in proxy.verdicts().into_iter().take(VERDICTS_MAX) {
-        let verdict = match verdict {
-            shoal_proxy::Verdict::Passed => Verdict::Passed,
-            shoal_proxy::Verdict::Waiting(cause) => Verdict::Waiting(cause),
-            shoal_proxy::Verdict::Failed(cause) => Verdict::Failed(cause),
-        };
-        findings.verdicts.insert(TaskId(task), verdict);
-    }
-    findings
-}
-
-async fn listen(shared: Arc<Shared>, proxy: Proxy, port: u16, mut has_keys: watch::Receiver<bool>) {
-    let serve = async {
+/// Opens a port, and lends its socket to the proxy until the daemon shuts down or this is dropped.
+async fn listen(shared: Arc<Shared>, port: u16, mut has_keys: watch::Receiver<bool>) {
+    let lend = async {
         let (socket, _kept) =
             listener::bind_with_retry(&shared, tcp(port), None, listener::open, drop).await;
-        if port != HTTPS_PORT {
-            return proxy.serve(socket, Scheme::Http).await;
+        if port == HTTPS_PORT {
+            // A key that never arrives must not block the other sites.
+            let _ = timeout(KEYS_TIMEOUT, has_keys.wait_for(|has_keys| *has_keys)).await;
         }
 
-        // A key that never arrives must not block the other sites.
-        let _ = timeout(KEYS_TIMEOUT, has_keys.wait_for(|has_keys| *has_keys)).await;
-        proxy.serve(socket, Scheme::Https).await
+        let _lent = shared.proxy.lend(port, socket);
+        std::future::pending::<()>().await;
     };
-
-    if let Some(Err(error)) = shared.until(Phase::FinishingRequests, serve).await {
-        tracing::error!(port, %error, "failed to accept connections; the port of HTTP routes is closed");
-        shared.set_port_error(tcp(port), error.to_string());
-    }
+    shared.until(Phase::FinishingRequests, lend).await;
 }
 
-fn tcp(number: u16) -> PublishedPort {
+pub(super) fn tcp(number: u16) -> PublishedPort {
     PublishedPort {
         number,
         transport: Transport::Tcp,
     }
 }
 
-fn convert(table: &HttpTable, certificates: Certificates, here: NodeId) -> Table {
+fn convert(table: &HttpTable, here: NodeId) -> Table {
     let HttpTable {
         routes,
         ports,
@@ -247,16 +225,13 @@ fn convert(table: &HttpTable, certificates: Certificates, here: NodeId) -> Table
             .iter()
             .map(|(route, upstream)| convert_route(route, upstream, table, here))
             .collect(),
-        certificates,
         challenges: challenges.clone(),
-        trusted_proxies: settings
-            .trusted_ranges()
-            .flat_map(|(address, prefix)| IpNet::new(address, prefix))
-            .collect(),
+        trusted_proxies: settings.trusted_ranges().collect(),
         proxy_protocol: settings.proxy_protocol,
-        interim_certificate: INTERIM_CERTIFICATE.clone(),
         cut_off: table.is_node_cut_off(),
         restarting: table.restarting.iter().map(|node| node.0).collect(),
+        // The child adds the certificates.
+        ..Table::default()
     }
 }
 
@@ -267,7 +242,7 @@ fn convert_route(route: &HttpRoute, upstream: &Upstream, table: &HttpTable, here
             task: task.0,
             address: SocketAddr::new(backend.address, backend.port),
         },
-        name: backend.name.clone(),
+        name: backend.name.to_string(),
         local: backend.node == here,
         suspect: backend.suspect,
         rollout: upstream.rollouts.get(task).copied().unwrap_or_default(),

@@ -27,7 +27,7 @@ pub(super) const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Upper bound on connections that wait in the kernel to be accepted. The kernel caps it at `net.core.somaxconn`, and
 /// drops further connections.
-const BACKLOG: u32 = 4096;
+pub(super) const BACKLOG: u32 = 4096;
 
 /// Opens a TCP port and forwards its connections until `closing` is cancelled. The socket is closed when this returns.
 pub(super) async fn listen(shared: Arc<Shared>, port: Arc<Port>, closing: CancellationToken) {

@@ -107,7 +107,7 @@ impl PortMetrics {
 #[derive(Debug, Default)]
 pub struct IngressMetrics {
     /// The metrics of HTTP routes, which are a separate collector.
-    pub http: Arc<shoal_proxy::Metrics>,
+    pub http: Arc<shoal_proxy::MetricsCollector>,
     /// Counters of all ports together, including closed ones.
     pub all: Arc<Connections>,
     /// Connections that had to wait because the node was at its connection limit.

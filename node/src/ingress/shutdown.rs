@@ -5,6 +5,7 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
+use super::proxy_process::messages::Query;
 use super::{IngressHandle, Shared};
 
 /// Timeout for draining in-flight HTTP requests. New requests wait meanwhile, so it is well below their limit of 30 s.
@@ -32,7 +33,10 @@ pub(super) enum Phase {
 impl IngressHandle {
     /// Makes the health endpoint fail, so that load balancers send their clients elsewhere.
     pub fn announce_shutdown(&self) {
-        self.proxy.announce_shutdown();
+        self.shared
+            .proxy
+            .desired
+            .send_modify(|desired| desired.is_shutting_down = true);
     }
 
     /// Stops accepting, and waits for in-flight requests and connections. Other nodes have to be told of the restart
@@ -43,8 +47,7 @@ impl IngressHandle {
 
         shared.phase.send_replace(Phase::FinishingRequests);
         let requests = async {
-            sleep(POLL_INTERVAL).await;
-            self.proxy.drained().await;
+            shared.proxy.ask(Query::Drain).await;
             shared.trunks_served.close();
             shared.trunks_served.wait().await;
         };

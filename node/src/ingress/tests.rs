@@ -27,7 +27,7 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Carries tunnels to the other ingresses of this process.
 #[derive(Default)]
-struct Nodes(Mutex<BTreeMap<NodeId, IngressHandle>>);
+pub(super) struct Nodes(Mutex<BTreeMap<NodeId, IngressHandle>>);
 
 #[async_trait]
 impl Tunnels for Nodes {
@@ -53,7 +53,7 @@ impl Tunnels for Nodes {
     }
 }
 
-fn config(node: NodeId, connections_max: usize) -> IngressConfig {
+pub(super) fn config(node: NodeId, connections_max: usize) -> IngressConfig {
     let start = Instant::now();
     IngressConfig {
         node,
@@ -67,6 +67,7 @@ fn config(node: NodeId, connections_max: usize) -> IngressConfig {
         forwarders: Forwarders::on_current_runtime(),
         links: Handle::current(),
         transparent_subnet: None,
+        proxy_log_flags: Vec::new(),
     }
 }
 

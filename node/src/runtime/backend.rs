@@ -355,7 +355,14 @@ impl SnapshotBackend for NodeBackend {
 
     async fn status(&self) -> Result<StatusReport, ApiError> {
         let shells = self.shells().await?;
-        let shell_findings = self.shell_findings(&shells);
+        let proxy = self
+            .event_loop
+            .read_member(|member| Ok(member.ingress.proxy_health()))
+            .await?;
+        let mut shell_findings = self.shell_findings(&shells);
+        shell_findings.local("proxy", proxy.problem);
+        shell_findings.notes.extend(proxy.notes);
+
         let certificate = *shells.certificate.borrow();
         let peers = shells.transport.peers();
         let link_findings = self
@@ -573,6 +580,15 @@ impl ShoalBackend for NodeBackend {
                 .map(|root| root.chain.clone())
         })
         .await
+    }
+
+    async fn refresh_http_metrics(&self) {
+        let ingress = self
+            .event_loop
+            .read_member(|member| Ok(member.ingress.clone()));
+        if let Ok(ingress) = ingress.await {
+            ingress.refresh_http_metrics().await;
+        }
     }
 
     async fn check_route(&self, request: &CheckRequest) -> Result<Option<CheckResult>, ApiError> {

@@ -484,6 +484,7 @@ impl Daemon {
             forwarders: self.forwarders.clone(),
             links: self.links.runtime().clone(),
             transparent_subnet: containers,
+            proxy_log_flags: self.config.log_flags(),
         };
         Ingress::spawn(config, Arc::new(TransportTunnels(transport.clone())))
     }

@@ -4,6 +4,7 @@ mod applications;
 mod availability;
 mod certificates;
 mod changes;
+mod confinement;
 mod crowds;
 mod maintenance;
 mod manual;

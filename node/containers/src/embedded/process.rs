@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use tokio::io::unix::AsyncFd;
 use tokio::io::{Interest, Ready};
 
-pub(super) mod fd_passing;
+pub mod fd_passing;
 pub mod sealed_exe;
 
 /// The identity of a process, which stays unique when its PID is reused.

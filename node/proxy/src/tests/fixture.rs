@@ -48,7 +48,7 @@ pub(super) fn route(tasks: &[u128]) -> Route {
         };
         Backend {
             endpoint,
-            name: format!("web.{task}").into(),
+            name: format!("web.{task}"),
             local: false,
             suspect: false,
             rollout: Default::default(),
@@ -140,7 +140,9 @@ impl Fixture {
 
     pub(super) fn metrics_text(&self) -> String {
         let mut registry = Registry::default();
-        registry.register_collector(Box::new(self.metrics.clone()));
+        let collector = crate::MetricsCollector::default();
+        collector.replace(self.metrics.snapshot());
+        registry.register_collector(Box::new(collector));
         let mut text = String::new();
         prometheus_client::encoding::text::encode(&mut text, &registry).unwrap();
         text

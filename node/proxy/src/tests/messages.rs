@@ -250,7 +250,7 @@ async fn only_a_trusted_proxy_names_the_client() {
         ..route(&[1])
     };
     let table = Table {
-        trusted_proxies: vec!["127.0.0.2/32".parse().unwrap()],
+        trusted_proxies: vec![("127.0.0.2".parse().unwrap(), 32)],
         proxy_protocol: true,
         ..table(route)
     };

@@ -105,7 +105,7 @@ async fn a_connection_serves_the_names_of_its_certificate_also_after_a_renewal()
 #[tokio::test]
 async fn a_proxy_header_may_precede_the_handshake() {
     let table = Table {
-        trusted_proxies: vec!["127.0.0.1/32".parse().unwrap()],
+        trusted_proxies: vec![("127.0.0.1".parse().unwrap(), 32)],
         proxy_protocol: true,
         ..sites()
     };

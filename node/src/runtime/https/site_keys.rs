@@ -129,11 +129,7 @@ impl Fetcher {
     }
 
     fn serve(&self, bundles: &Bundles) {
-        let certificates = bundles
-            .iter()
-            .map(|(host, bundle)| (host.clone(), bundle.certified.clone()))
-            .collect();
-        self.served.send_replace(certificates);
+        self.served.send_replace(bundles.clone());
     }
 
     /// Stores the bundles on disk, or empties the cache if this node must not keep one.

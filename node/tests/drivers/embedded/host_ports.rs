@@ -48,6 +48,7 @@ impl Tunnels for NoPeers {
 fn ingress(node: &Node, driver: &EmbeddedDriver) -> anyhow::Result<IngressHandle> {
     let start = Instant::now();
     let config = IngressConfig {
+        proxy_log_flags: Vec::new(),
         node: node.identity.id,
         publish_addr: None,
         connections_max: 10,

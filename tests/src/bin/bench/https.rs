@@ -57,7 +57,10 @@ pub(crate) fn https(
     rounds: usize,
     selection: &Selection,
 ) -> Result<()> {
-    PEERS.iter().try_for_each(proxies::Peer::print_version)?;
+    PEERS
+        .iter()
+        .filter(|peer| selection.has_way(peer.program))
+        .try_for_each(proxies::Peer::print_version)?;
     let maximum = getrlimit(Resource::Nofile).maximum;
     setrlimit(
         Resource::Nofile,

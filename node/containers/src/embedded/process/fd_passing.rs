@@ -15,6 +15,11 @@ const FILES_MAX: usize = 4;
 
 /// Sends a message, which must not be empty, together with file descriptors.
 pub(crate) fn send(socket: impl AsFd, text: &[u8], files: &[OwnedFd]) -> io::Result<()> {
+    send_part(socket, text, files).map(drop)
+}
+
+/// Sends the descriptors with as many bytes as a non-blocking stream accepts, and returns the number of those.
+pub fn send_part(socket: impl AsFd, text: &[u8], files: &[OwnedFd]) -> io::Result<usize> {
     let handles: Vec<_> = files.iter().map(AsFd::as_fd).collect();
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FILES_MAX))];
     let mut control = SendAncillaryBuffer::new(&mut space);
@@ -22,17 +27,16 @@ pub(crate) fn send(socket: impl AsFd, text: &[u8], files: &[OwnedFd]) -> io::Res
         control.push(SendAncillaryMessage::ScmRights(&handles));
     }
 
-    sendmsg(
+    Ok(sendmsg(
         socket,
         &[IoSlice::new(text)],
         &mut control,
         SendFlags::NOSIGNAL,
-    )?;
-    Ok(())
+    )?)
 }
 
 /// Receives a message. Returns its length, which is 0 if the peer has closed the socket, and its file descriptors.
-pub(crate) fn receive(socket: impl AsFd, text: &mut [u8]) -> io::Result<(usize, Vec<OwnedFd>)> {
+pub fn receive(socket: impl AsFd, text: &mut [u8]) -> io::Result<(usize, Vec<OwnedFd>)> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FILES_MAX))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
     let received = recvmsg(

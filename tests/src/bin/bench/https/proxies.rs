@@ -152,13 +152,12 @@ impl Proxy {
         Ok(Duration::from_millis(ticks * 10))
     }
 
-    /// Adds up a figure of the process and, for a peer, of its workers.
+    /// Adds up a figure of the process and of the children that serve requests.
     fn sum(&self, file: &str, parse: fn(&str) -> Option<u64>) -> Result<u64> {
         let is_own = |pid: &i32| {
-            let is_child = |status: String| status.contains(&format!("\nPPid:\t{}\n", self.pid));
-            *pid == self.pid
-                || (self.child.is_some()
-                    && fs::read_to_string(format!("/proc/{pid}/status")).is_ok_and(is_child))
+            let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+            let is_worker = self.child.is_some() || status.starts_with("Name:\tshoal-proxy");
+            *pid == self.pid || (is_worker && status.contains(&format!("\nPPid:\t{}\n", self.pid)))
         };
         let all = fs::read_dir("/proc")?
             .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());

@@ -1,0 +1,101 @@
+//! The messages between the daemon and the proxy's process.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use shoal_protocol::NodeId;
+use shoal_proxy::{Endpoint, MetricsSnapshot, Route, Table};
+
+use super::confinement::Layer;
+use crate::ingress::TaskFindings;
+use crate::ingress::tunnel::Refusal;
+
+/// Interval at which the daemon pings the child.
+pub(super) const PING_INTERVAL: Duration = Duration::from_secs(3);
+
+/// A message from the daemon. It has no `Debug`, as it may contain a key.
+#[derive(Serialize, Deserialize)]
+pub(super) enum Order {
+    /// Sets or removes the certificate and key of a host, from the next table on.
+    Key {
+        host: String,
+        pem: Option<String>,
+    },
+    Table(Box<Table>),
+    /// The round-trip times to other nodes.
+    Distances(BTreeMap<NodeId, Duration>),
+    /// Accept on the attached socket.
+    Listen {
+        port: u16,
+    },
+    Close {
+        port: u16,
+    },
+    /// Fail the health path from now on.
+    AnnounceShutdown,
+    Query {
+        id: u64,
+        query: Query,
+    },
+    /// The response to [`Report::Connect`]. On success, the socket is attached.
+    Connected {
+        id: u64,
+        result: Result<SocketKind, Refusal>,
+    },
+    /// Open no more tunnels in this trunk, as its link was replaced.
+    Retire {
+        id: u64,
+    },
+}
+
+/// What a socket from the daemon leads to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum SocketKind {
+    /// A task of this node, by TCP.
+    Task,
+    /// A trunk to the task's node.
+    Trunk,
+    /// A task of a node whose version has no trunks.
+    Tunnel,
+}
+
+/// An order that has a [`Reply`].
+#[derive(Debug, Serialize, Deserialize)]
+pub(in crate::ingress) enum Query {
+    /// Proves to each side that the other one works.
+    Ping,
+    Metrics,
+    /// Request the check path of a route.
+    Check(Box<Route>),
+    /// Stop accepting, and reply once the requests have finished.
+    Drain,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(in crate::ingress) enum Reply {
+    Done,
+    Metrics(MetricsSnapshot),
+    /// The status of the response, or why there was none.
+    Checked(Result<u16, String>),
+}
+
+/// A message from the child.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Report {
+    /// The first message, before the child has read anything: the layers that it lacks, each with the cause.
+    Ready(BTreeMap<Layer, String>),
+    Findings(TaskFindings),
+    Reply {
+        id: u64,
+        reply: Reply,
+    },
+    Connect {
+        id: u64,
+        endpoint: Endpoint,
+    },
+    /// The child has closed that connection, or no longer waits for it.
+    Closed {
+        id: u64,
+    },
+}

@@ -112,6 +112,12 @@ pub(crate) fn remove_forged(headers: &mut HeaderMap, is_trusted: bool) {
     remove_matching(headers, |name| is_forged(name.as_str(), is_trusted));
 }
 
+/// Removes the headers from which applications build their own URLs. Most load balancers pass them on unchecked.
+pub(crate) fn remove_host(headers: &mut HeaderMap) {
+    headers.remove(&X_FORWARDED_HOST);
+    headers.remove("x-forwarded-prefix");
+}
+
 fn is_forged(name: &str, is_trusted: bool) -> bool {
     if !name.starts_with('x') {
         return matches!(name, "forwarded" | "proxy");

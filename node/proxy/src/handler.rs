@@ -27,7 +27,7 @@ use crate::router::ActiveRoute;
 use crate::table::{Endpoint, Protocol, Scheme};
 use crate::upgrade::Upgrade;
 use crate::worker::Shared;
-use crate::{affinity, headers, target};
+use crate::{affinity, forwarded, headers, target};
 
 /// The path that the proxy itself serves for any host, for the health checks of a load balancer in front of it.
 pub const HEALTH_PATH: &str = "/.well-known/shoal/health";
@@ -192,6 +192,9 @@ fn decide(
         upgrade: if is_upgrade { upgrade } else { None },
     };
 
+    if router.ignores_forwarded_host {
+        forwarded::remove_host(&mut head.headers);
+    }
     // These come last, so that a client cannot have them removed by naming them in `Connection`.
     client.set_headers(&mut head.headers, &authority);
     head.headers.insert(HOST, authority);

@@ -44,6 +44,7 @@ pub(crate) struct Router {
     pub(crate) challenges: BTreeMap<String, String>,
     pub(crate) trusted_proxies: TrustedProxies,
     pub(crate) proxy_protocol: bool,
+    pub(crate) ignores_forwarded_host: bool,
 }
 
 #[derive(Default)]
@@ -85,6 +86,7 @@ impl Router {
             challenges,
             trusted_proxies,
             proxy_protocol,
+            ignores_forwarded_host,
             interim_certificate,
             cut_off,
             restarting,
@@ -100,6 +102,7 @@ impl Router {
             challenges,
             trusted_proxies: TrustedProxies::new(&trusted_proxies),
             proxy_protocol,
+            ignores_forwarded_host,
         };
 
         for mut config in routes {

@@ -23,6 +23,8 @@ pub struct Table {
     pub trusted_proxies: Vec<(IpAddr, u8)>,
     /// Whether trusted proxies may begin a connection with a PROXY protocol header.
     pub proxy_protocol: bool,
+    /// Whether `X-Forwarded-Host` and `-Prefix` are removed even if they come from a trusted proxy.
+    pub ignores_forwarded_host: bool,
     /// The certificate that trusted proxies get for a name that has none, or if they send no SNI.
     #[serde(skip)]
     pub interim_certificate: Option<Arc<CertifiedKey>>,

@@ -228,6 +228,7 @@ fn convert(table: &HttpTable, here: NodeId) -> Table {
         challenges: challenges.clone(),
         trusted_proxies: settings.trusted_ranges().collect(),
         proxy_protocol: settings.proxy_protocol,
+        ignores_forwarded_host: settings.ignore_forwarded_host,
         cut_off: table.is_node_cut_off(),
         restarting: table.restarting.iter().map(|node| node.0).collect(),
         // The child adds the certificates.

@@ -20,6 +20,9 @@ pub struct HttpSettings {
     pub proxy_protocol: bool,
     /// True if ingress nodes log each request.
     pub access_log: bool,
+    /// True if not even trusted proxies may set `X-Forwarded-Host` and `-Prefix`. Needs [`crate::Level::RELEASES`].
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub ignore_forwarded_host: bool,
 }
 
 /// How the cluster reaches its CA and registers there. Empty fields are not set.

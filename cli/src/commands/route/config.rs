@@ -1,7 +1,8 @@
 //! The command `shoal route config`.
 
 use clap::builder::BoolishValueParser;
-use shoal_protocol::docker_api::Swarm;
+use shoal_protocol::Level;
+use shoal_protocol::docker_api::{Swarm, Upgrade};
 use shoal_protocol::http::HttpSettings;
 
 use super::ls;
@@ -33,6 +34,10 @@ pub(crate) struct ConfigArgs {
     /// Proxies whose X-Forwarded-* headers are trusted, separated by commas
     #[arg(long, value_name = "CIDR")]
     trusted_proxies: Option<String>,
+    /// Ignore X-Forwarded-Host and -Prefix from those proxies, which may pass on a visitor's values (true|false)
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true",
+        value_parser = BoolishValueParser::new())]
+    ignore_forwarded_host: Option<bool>,
     /// Accept the PROXY protocol from those proxies (true|false)
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true",
         value_parser = BoolishValueParser::new())]
@@ -51,6 +56,14 @@ pub(super) async fn run(client: &Client, args: ConfigArgs) -> Result<(), CliErro
     let mut swarm: Swarm = client.get("/swarm").await?;
     let before = swarm.spec.http.take().unwrap_or_default();
     let settings = args.apply(before.clone())?;
+    if settings.ignore_forwarded_host {
+        let upgrade: Upgrade = client.get("/shoal/upgrade").await?;
+        let level = Level::from_version(&upgrade.level).unwrap_or(Level::CURRENT);
+        level
+            .require(Level::RELEASES, "--ignore-forwarded-host")
+            .map_err(|error| CliError::Failed(error.to_string()))?;
+    }
+
     if settings != before {
         swarm.spec.http = Some(settings.clone());
         client.update_swarm(&swarm, "").await?;
@@ -76,6 +89,10 @@ impl ConfigArgs {
         set(&mut settings.trusted_proxies, trusted_proxies);
         set(&mut settings.proxy_protocol, self.proxy_protocol);
         set(&mut settings.access_log, self.access_log);
+        set(
+            &mut settings.ignore_forwarded_host,
+            self.ignore_forwarded_host,
+        );
         Ok(settings)
     }
 }
@@ -103,6 +120,7 @@ fn render(settings: &HttpSettings) -> String {
         trusted_proxies,
         proxy_protocol,
         access_log,
+        ignore_forwarded_host,
     } = settings;
 
     let rows = [
@@ -114,6 +132,7 @@ fn render(settings: &HttpSettings) -> String {
         ["trusted-proxies", &trusted_proxies.join(",")],
         ["proxy-protocol", &proxy_protocol.to_string()],
         ["access-log", &access_log.to_string()],
+        ["ignore-forwarded-host", &ignore_forwarded_host.to_string()],
     ];
     table::render(
         ["SETTING", "VALUE"],

@@ -236,6 +236,15 @@ pub(crate) async fn update(
             .level
             .require(Level::HTTP_ROUTES, "a setting of routes")?;
     }
+    if spec
+        .http
+        .as_ref()
+        .is_some_and(|http| http.ignore_forwarded_host)
+    {
+        snapshot
+            .level
+            .require(Level::RELEASES, "--ignore-forwarded-host")?;
+    }
     let requested = settings::apply(&spec, &cluster)?;
 
     let mut tokens = Vec::new();

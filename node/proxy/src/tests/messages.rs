@@ -299,3 +299,24 @@ async fn metrics_last_as_long_as_their_route() {
     fixture.proxy.apply(Table::default());
     assert!(!fixture.metrics_text().contains("a.test"));
 }
+
+#[tokio::test]
+async fn a_trusted_proxy_names_the_host_unless_that_is_ignored() {
+    for (ignores_forwarded_host, host) in [(false, "other.test"), (true, "a.test")] {
+        let table = Table {
+            trusted_proxies: vec![([127, 0, 0, 2].into(), 32)],
+            ignores_forwarded_host,
+            ..table(route(&[1]))
+        };
+        let mut fixture = Fixture::with(table, Scheme::Http, Limits::default());
+        let request = "GET / HTTP/1.1\nhost: a.test\nx-forwarded-host: other.test\nx-forwarded-prefix: /other\n\n";
+        let _client = fixture.client_from(2, request).await;
+
+        let (_, head, _backend) = fixture.backend().await;
+        assert!(
+            head.contains(&format!("x-forwarded-host: {host}")),
+            "{head}"
+        );
+        assert_eq!(head.contains("/other"), !ignores_forwarded_host, "{head}");
+    }
+}

@@ -39,7 +39,7 @@ mod tls;
 use pool::{Connection, Pool};
 pub(crate) use remote::{RUN_FIRST_LINE, Remote};
 use ssh::Dialer;
-pub(crate) use ssh::{READY, Session, start_session};
+pub(crate) use ssh::{FirstLine, READY, Session, start_session};
 use target::TlsFiles;
 pub(crate) use target::{OVERRIDING_VARIABLES, Target, TargetArgs};
 

@@ -54,15 +54,20 @@ wait_for_three_voters() {
   eventually 30 expect 'the loss of 1 voter' on "$manager" 'shoal status'
 }
 
-# Deploys the tutorial's stack from ~/guestbook, and signs the book.
-deploy_guestbook() {
+# Copies the tutorial's files to ~/guestbook, and provides what they need. The site's name leads to these machines.
+prepare_guestbook() {
   export SITE=guestbook.example.com
-  point_name $SITE 1 2 3
+  point_name $SITE "$@"
   start_ca
   use_ca
   provide_builder
   load_postgres postgres:15
   cp -r "$repository/docs/tutorial" ~/guestbook
+}
+
+# Also deploys that stack, and signs the book.
+deploy_guestbook() {
+  prepare_guestbook "$@"
   openssl rand -hex 16 >~/guestbook/password.txt
   run shoal stack deploy --quiet --build -c ~/guestbook/compose.yml
   eventually 30 curl -fs -d Ada "https://$SITE"

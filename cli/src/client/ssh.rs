@@ -137,6 +137,30 @@ async fn examine(remote: &Remote, connect_timeout: Duration) -> io::Result<Findi
     Ok(Findings::parse(&found))
 }
 
+/// The first line that a session receives. A forced command has to recognize it, from any released client.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum FirstLine {
+    /// The start of a request, as a shell has read its line already, or as Docker's client sends none.
+    Request,
+    /// The line of [`examine`].
+    Examine,
+    /// The line that runs `system dial-stdio`.
+    Dial,
+    /// Any other line for a shell.
+    Other,
+}
+
+impl FirstLine {
+    pub(crate) fn parse(line: &str) -> Self {
+        match line.strip_prefix(SET_PATH) {
+            Some(rest) if rest.starts_with("; found=") => Self::Examine,
+            Some(rest) if rest.ends_with(" system dial-stdio\n") => Self::Dial,
+            None if line.contains(" HTTP/") || !line.ends_with('\n') => Self::Request,
+            Some(_) | None => Self::Other,
+        }
+    }
+}
+
 /// What [`examine`] has found.
 #[derive(Debug)]
 struct Findings {

@@ -1,14 +1,8 @@
 //! The commands `shoal system …`.
 
-use std::io;
-use std::os::fd::{AsFd, BorrowedFd};
-
 use clap::Subcommand;
-use rustix::event::{PollFd, PollFlags, poll};
 use serde_json::{Value, json};
 use shoal_protocol::units::human_size;
-use tokio::fs::File;
-use tokio::io::{AsyncWriteExt, copy, split};
 
 use super::image;
 use crate::client::Client;
@@ -17,14 +11,15 @@ use crate::filter::{Filter, query};
 use crate::output::print;
 use crate::prompt::is_confirmed;
 
+mod dial_stdio;
+
 /// The subcommands of `shoal system`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum SystemCommand {
     /// Remove this node's stopped containers, unused networks and images
     Prune(PruneArgs),
     /// Connect standard input and output to the daemon, for clients over ssh
-    #[command(hide = true)]
-    DialStdio,
+    DialStdio(dial_stdio::DialArgs),
 }
 
 /// Flags of `system prune`.
@@ -46,7 +41,7 @@ impl SystemCommand {
     pub(crate) async fn run(self, client: &Client) -> Result<(), CliError> {
         match self {
             Self::Prune(args) => prune(client, args).await,
-            Self::DialStdio => dial_stdio(client).await,
+            Self::DialStdio(args) => dial_stdio::run(client, args).await,
         }
     }
 }
@@ -72,43 +67,6 @@ async fn prune(client: &Client, args: PruneArgs) -> Result<(), CliError> {
         "{images}Total reclaimed space: {}\n",
         human_size(container_bytes + image_bytes)
     ))
-}
-
-/// Relays one connection until the daemon closes it. Output may follow the end of the input.
-async fn dial_stdio(client: &Client) -> Result<(), CliError> {
-    let mut input = duplicate(io::stdin().as_fd()).map_err(relay_error)?;
-    let mut output = duplicate(io::stdout().as_fd()).map_err(relay_error)?;
-    let (mut from_daemon, mut to_daemon) = split(client.connect().await?);
-
-    tokio::spawn(async move {
-        // A daemon that stops reading gives the reason in its response.
-        let _ = copy(&mut input, &mut to_daemon).await;
-        let _ = to_daemon.shutdown().await;
-    });
-
-    tokio::select! {
-        copied = copy(&mut from_daemon, &mut output) => copied.map(drop).map_err(relay_error),
-        Ok(true) = tokio::task::spawn_blocking(wait_for_hangup) => Ok(()),
-    }
-}
-
-fn duplicate(stream: BorrowedFd<'_>) -> io::Result<File> {
-    let owned = stream.try_clone_to_owned()?;
-    Ok(File::from_std(owned.into()))
-}
-
-fn relay_error(error: io::Error) -> CliError {
-    CliError::Failed(format!("failed to relay the connection: {error}"))
-}
-
-/// Returns true once standard output has no reader. sshd sends no signal then, and an idle stream would stay open.
-fn wait_for_hangup() -> bool {
-    let output = io::stdout();
-    let mut watched = [PollFd::new(&output, PollFlags::empty())];
-    poll(&mut watched, None).is_ok()
-        && watched[0]
-            .revents()
-            .intersects(PollFlags::ERR | PollFlags::HUP)
 }
 
 fn warning(args: &PruneArgs) -> String {

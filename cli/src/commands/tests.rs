@@ -205,6 +205,7 @@ fn answer(is_read: bool, path: &[&str], (name, role): (&str, &str)) -> (u16, Str
     let object = json!({"ID": name, "Name": name, "Hostname": name, "Spec": {"Name": name, "Role": role, "Labels": labels}, "Version": {"Index": 1},
         "Description": {"Hostname": name}, "Volumes": [{"Name": name}]});
     match path {
+        ["session"] => (200, "{}".to_owned()),
         [kind] if is_read && kind.ends_with('s') => (200, Value::from(vec![object]).to_string()),
         [_] if is_read => (200, object.to_string()),
         [_, wanted] if is_read && *wanted == name => (200, object.to_string()),

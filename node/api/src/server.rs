@@ -1,6 +1,7 @@
 //! The HTTP server, and what all handlers share: middleware, query parsing, connection hijacking and forwarding.
 
 pub(crate) mod api_version;
+mod audit;
 pub(crate) mod caller;
 pub(crate) mod fan_out;
 pub mod filters;
@@ -12,4 +13,5 @@ pub(crate) mod middleware;
 pub(crate) mod query;
 mod read_only;
 pub(crate) mod relay;
+pub(crate) mod session;
 pub(crate) mod unsupported;

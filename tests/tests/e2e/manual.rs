@@ -10,6 +10,12 @@ fn follow(page: &str) -> Result<()> {
 
 #[test]
 #[ignore = "needs root and the tools that scripts/test manual installs"]
+fn access_works_as_printed() -> Result<()> {
+    follow("access")
+}
+
+#[test]
+#[ignore = "needs root and the tools that scripts/test manual installs"]
 fn alerts_works_as_printed() -> Result<()> {
     follow("alerts")
 }

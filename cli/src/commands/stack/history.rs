@@ -89,7 +89,7 @@ pub(super) async fn begin(
         or_warn(saved);
     }
 
-    let history = history_record::next(plan, routes, cluster);
+    let history = history_record::next(plan, super::author(client).await, routes, cluster);
     let Created { id, .. } = or_warn(client.post("/configs/create", &history).await)?;
 
     let mut obsolete = history_record::stored(cluster, &plan.stack);

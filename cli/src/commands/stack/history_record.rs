@@ -15,7 +15,7 @@ use shoal_protocol::docker_api::{File, FileBody};
 use super::cluster::Cluster;
 use super::outcome::{self, Expected, Outcome};
 use super::plan::{Action, Plan, RecordChange};
-use super::{author, belongs, suffixed_name};
+use super::{belongs, suffixed_name};
 use crate::client::decode;
 use crate::commands::tasks::image_name;
 use crate::output::ellipsis;
@@ -95,9 +95,14 @@ pub(super) fn has_good_state(cluster: &Cluster, stack: &str) -> bool {
 }
 
 /// Returns the config with the history so far, and a new entry for a plan.
-pub(super) fn next(plan: &Plan, routes: RouteStatuses, cluster: &Cluster) -> FileBody {
+pub(super) fn next(
+    plan: &Plan,
+    author: String,
+    routes: RouteStatuses,
+    cluster: &Cluster,
+) -> FileBody {
     let entry = Entry {
-        author: author(),
+        author,
         command: command(plan).to_owned(),
         changes: describe(plan, cluster),
         commit: plan.commit.clone(),

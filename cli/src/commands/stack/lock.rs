@@ -316,7 +316,7 @@ impl Lock<'_> {
     async fn create(&self, command: &str) -> Result<bool, CliError> {
         let holder = format!(
             "'shoal stack {command}' of {} (pid {})",
-            super::author(),
+            super::author(self.client).await,
             std::process::id()
         );
         let body = FileBody {

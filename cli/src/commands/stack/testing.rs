@@ -147,7 +147,12 @@ impl Fixture {
         let mut plan = self.plan(file).unwrap();
         commit.clone_into(&mut plan.commit);
         let snapshot = revisions::snapshot(&self.cluster, "s");
-        let mut history = history_record::next(&plan, Default::default(), &self.cluster);
+        let mut history = history_record::next(
+            &plan,
+            super::local_user(),
+            Default::default(),
+            &self.cluster,
+        );
         history.labels.insert(
             history_record::RESULT_LABEL.to_owned(),
             "succeeded".to_owned(),

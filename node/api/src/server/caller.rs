@@ -13,7 +13,7 @@ use shoal_protocol::token::Role;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Caller {
     pub(crate) identity: Identity,
-    /// True on a read-only socket.
+    /// True on a read-only socket, and for a read-only key.
     pub(crate) read_only: bool,
 }
 
@@ -64,10 +64,12 @@ impl Caller {
             };
         }
 
-        extensions.get::<Self>().cloned().unwrap_or(Self {
+        let mut caller = extensions.get::<Self>().cloned().unwrap_or(Self {
             identity: Identity::Daemon,
             read_only: false,
-        })
+        });
+        caller.read_only |= super::session::key(extensions).is_some_and(|key| key.read_only);
+        caller
     }
 
     pub(crate) fn quota_key(&self) -> QuotaKey {

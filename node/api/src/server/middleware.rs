@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use axum::body::Body;
 use axum::extract::{Query, Request, State};
-use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
+use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
@@ -20,7 +20,7 @@ use tracing::Instrument;
 
 use super::api_version::{ApiVersion, max_version, split_version, strip_version};
 use super::caller::{Caller, FromPeer};
-use super::read_only;
+use super::{audit, read_only, session};
 use crate::docker_proxy::routing::{Target, target};
 use crate::docker_proxy::{DockerProxy, overlay};
 use crate::local::images::load::LoadQuery;
@@ -50,20 +50,20 @@ pub(crate) async fn handle(State(api): State<Api>, request: Request, next: Next)
     dispatch(api, request, next).instrument(span).await
 }
 
-async fn dispatch(api: Api, request: Request, next: Next) -> Response {
+async fn dispatch(api: Api, mut request: Request, next: Next) -> Response {
     let started = Instant::now();
     let method = request.method().clone();
     let caller = Caller::from_extensions(request.extensions());
-    let is_write = is_mutating(&method, request.uri().path());
+    let change = audit::begin(&api, &caller, &mut request).await;
 
     let mut response = respond(&api, &caller, request, next).await;
     add_common_headers(&api, response.headers_mut());
 
     let status = response.status();
-    if is_write {
-        // The manual tells audit scripts to search for this text, so it must not be reworded.
-        tracing::info!(by = %caller, status = status.as_u16(), "answered a request that may change something");
+    if let Some(change) = change {
+        change.finish(status);
     }
+
     let elapsed = started.elapsed();
     api.metrics.count_request(&method, status, elapsed);
     tracing::debug!(
@@ -76,6 +76,11 @@ async fn dispatch(api: Api, request: Request, next: Next) -> Response {
 
 /// Gets the response to a request from the engine or from a handler.
 async fn respond(api: &Api, caller: &Caller, mut request: Request, next: Next) -> Response {
+    // A session belongs to the connection, so it works on any socket and in any state of the node.
+    if strip_version(request.uri()).is_ok_and(|uri| uri.path() == session::PATH) {
+        return session::respond(&request).into_response();
+    }
+
     let (engine, uri) = match route(api, caller, &request) {
         Ok(route) => route,
         Err(error) => return error.into_response(),
@@ -134,13 +139,6 @@ fn route(
         read_only::check(request.method(), uri.path())?;
     }
     Ok((engine_for(api, request, &uri)?, uri))
-}
-
-/// Returns false for requests that only read, and for those that wait for a container or report the size of a terminal.
-fn is_mutating(method: &Method, path: &str) -> bool {
-    !matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS)
-        && !path.ends_with("/wait")
-        && !path.ends_with("/resize")
 }
 
 /// Returns the engine if it serves this request. `uri` has no version.

@@ -11,15 +11,18 @@ use crate::ApiError;
 /// segments.
 ///
 /// As in the whole API, secrets expose their names and labels, never their data. The tokens in `/swarm` are left out.
-const ALLOWED_PATHS: [&str; 45] = [
+const ALLOWED_PATHS: [&str; 48] = [
     "/",
+    "/shoal/data",
     "/shoal/disks",
     "/shoal/images",
+    "/shoal/links",
     "/shoal/page",
     "/shoal/page/log/*",
     "/shoal/routes",
     "/shoal/routes/ca",
     "/shoal/services/*/logs",
+    "/shoal/services/*/rebalance",
     "/shoal/stats",
     "/shoal/status",
     "/shoal/status/if-lost",
@@ -72,8 +75,9 @@ pub(super) fn check(method: &Method, path: &str) -> Result<(), ApiError> {
         return Ok(());
     };
 
-    let text =
-        format!("{method} {path}: this socket only reads, and {reason}; use a socket from --host");
+    let text = format!(
+        "{method} {path}: this socket only reads, and {reason}; use a socket from --host, or an ssh key without --read-only"
+    );
     Err(ApiError::new(StatusCode::FORBIDDEN, text))
 }
 

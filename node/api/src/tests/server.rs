@@ -333,7 +333,7 @@ async fn mutating_requests_are_logged_with_their_caller() {
     let text = |value: &Value| value.as_str().unwrap().to_owned();
     let changes = lines
         .iter()
-        .filter(|line| line["level"] == "INFO" && !line["fields"]["by"].is_null());
+        .filter(|line| line["level"] == "INFO" && !line["fields"]["status"].is_null());
     let changes: Vec<_> = changes
         .map(|line| {
             (
@@ -356,4 +356,25 @@ async fn mutating_requests_are_logged_with_their_caller() {
         changes,
         want.map(|(by, method, path)| (by, method.to_owned(), path.to_owned()))
     );
+}
+
+#[tokio::test]
+async fn the_holder_of_a_key_can_neither_rename_nor_widen_it() {
+    let router = api(FakeBackend::new());
+    let session = crate::server::session::Session::default();
+    for (path, want) in [
+        ("/shoal/session?name=support&readOnly=true", 204),
+        ("/shoal/session?name=ci", 403),
+        ("/v1.41/shoal/session", 403),
+        ("/configs/create", 403),
+    ] {
+        let response = send(
+            &router,
+            session.clone(),
+            (Method::POST, path),
+            Body::empty(),
+        )
+        .await;
+        assert_eq!(response.status(), want, "{path}");
+    }
 }

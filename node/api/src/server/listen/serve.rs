@@ -22,6 +22,7 @@ use super::connection::Hangup;
 use super::request_target::LenientStream;
 use crate::server::caller::Caller;
 use crate::server::linger::drain;
+use crate::server::session::Session;
 use crate::swarm::services::stack_session::StackSession;
 
 /// Timeout for the head of a request, the first one on a connection or a later one; then the connection is closed.
@@ -111,11 +112,13 @@ async fn serve_connection<S>(
 {
     let router = TowerToHyperService::new(router);
     let session = StackSession::default();
+    let key_session = Session::default();
     let service = service_fn(move |mut request: hyper::Request<Incoming>| {
         request.extensions_mut().insert(session.clone());
         request.extensions_mut().insert(hangup.clone());
         if let Some(caller) = &caller {
             request.extensions_mut().insert(caller.clone());
+            request.extensions_mut().insert(key_session.clone());
         }
         router.call(request.map(Body::new))
     });

@@ -1,0 +1,183 @@
+//! The audit log. A request that a read-only socket would refuse is logged before anything acts on it, so its line
+//! survives a client that gives up and a daemon that dies. A change gets a second line with its result.
+//!
+//! The manual tells scripts to search for both messages, so they must not be reworded.
+
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::extract::Request;
+use axum::http::{Method, StatusCode};
+use futures::{StreamExt, stream};
+use serde::Deserialize;
+use shoal_control::task::lifecycle::ellipsize;
+use shoal_protocol::{Kind, json};
+use tokio::time::{Instant, timeout, timeout_at};
+use tracing::Span;
+
+use super::api_version::strip_version;
+use super::caller::{Caller, Identity};
+use super::{read_only, session};
+use crate::Api;
+
+/// The log target that released versions have used, and that filters may name.
+const TARGET: &str = "shoal_api::server::middleware";
+/// Limits on the search for an object's name. Beyond them, a line has only the path.
+const BODY_BYTES_MAX: usize = 2 << 20;
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+const NAME_BYTES_MAX: usize = 512;
+/// The status of a request whose client has gone, as in nginx.
+const CLIENT_CLOSED: u16 = 499;
+
+/// A request that may change something. Its result is logged when this is dropped.
+pub(super) struct Change {
+    span: Span,
+    by: String,
+    key: Option<String>,
+    object: Option<String>,
+    status: u16,
+}
+
+/// The members of a body that name objects.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct Named {
+    name: String,
+    spec: Option<Box<Named>>,
+    services: Vec<Named>,
+}
+
+/// Logs the arrival of a request if it is audited.
+pub(super) async fn begin(api: &Api, caller: &Caller, request: &mut Request) -> Option<Change> {
+    let uri = strip_version(request.uri()).unwrap_or_else(|_| request.uri().clone());
+    let path = uri.path();
+    let is_change = is_mutating(request.method(), path);
+    if path == session::PATH || !(is_change || is_sensitive_read(caller, request.method(), path)) {
+        return None;
+    }
+
+    // The search waits and buffers, so it counts towards the caller's limit on requests.
+    let permit = api.request_permits.try_acquire(caller.quota_key());
+    let object = if permit.is_none() {
+        None
+    } else if is_named_in_body(path) && !caller.read_only {
+        name_in_body(request.body_mut()).await
+    } else {
+        timeout(LOOKUP_TIMEOUT, name_in_path(api, path))
+            .await
+            .ok()
+            .flatten()
+    };
+    let object = object.map(|name| ellipsize(&name, NAME_BYTES_MAX));
+    let key = session::key(request.extensions())
+        .map(|key| key.name.clone())
+        .filter(|name| !name.is_empty());
+    tracing::info!(target: TARGET, by = %caller, key, object, "received an audited request");
+
+    is_change.then(|| Change {
+        span: Span::current(),
+        by: caller.to_string(),
+        key,
+        object,
+        status: CLIENT_CLOSED,
+    })
+}
+
+impl Change {
+    pub(super) fn finish(mut self, status: StatusCode) {
+        self.status = status.as_u16();
+    }
+}
+
+impl Drop for Change {
+    fn drop(&mut self) {
+        let Self {
+            span,
+            by,
+            key,
+            object,
+            status,
+        } = &*self;
+        span.in_scope(|| tracing::info!(target: TARGET, %by, status, key, object, "answered a request that may change something"));
+    }
+}
+
+/// Returns false for requests that only read, and for those that wait for a container or report the size of a terminal.
+fn is_mutating(method: &Method, path: &str) -> bool {
+    !matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS)
+        && !path.ends_with("/wait")
+        && !path.ends_with("/resize")
+}
+
+/// Returns true for a user's request for credentials or files. Nodes fetch copies and layers from each other all the time.
+fn is_sensitive_read(caller: &Caller, method: &Method, path: &str) -> bool {
+    let has_tokens = path == "/swarm" && !caller.read_only;
+    method == Method::GET
+        && !matches!(caller.identity, Identity::Node(_) | Identity::Daemon)
+        && (has_tokens || read_only::check(method, path).is_err())
+}
+
+fn is_named_in_body(path: &str) -> bool {
+    [
+        "/services/create",
+        "/secrets/create",
+        "/configs/create",
+        "/networks/create",
+        "/volumes/create",
+        "/shoal/release",
+    ]
+    .contains(&path)
+}
+
+/// Returns the names in a JSON body, which can still be read afterwards.
+async fn name_in_body(body: &mut Body) -> Option<String> {
+    let deadline = Instant::now() + LOOKUP_TIMEOUT;
+    let mut rest = std::mem::take(body).into_data_stream().fuse();
+    let (mut read, mut text) = (Vec::new(), Vec::new());
+    while text.len() < BODY_BYTES_MAX
+        && let Ok(Some(chunk)) = timeout_at(deadline, rest.next()).await
+    {
+        let is_last = chunk.is_err();
+        text.extend_from_slice(chunk.as_deref().unwrap_or_default());
+        read.push(chunk);
+        if is_last {
+            break;
+        }
+    }
+    *body = Body::from_stream(stream::iter(read).chain(rest));
+
+    let named: Named = json::read(str::from_utf8(&text).ok()?).ok()?;
+    let specs = named
+        .services
+        .into_iter()
+        .filter_map(|service| Some(service.spec?.name));
+    Some(Vec::from_iter(specs.chain([named.name]).filter(|name| !name.is_empty())).join(", "))
+}
+
+/// Returns the name of the object whose ID is in a path. After a removal, the ID would tell nothing.
+async fn name_in_path(api: &Api, path: &str) -> Option<String> {
+    let mut segments = path
+        .strip_prefix("/shoal")
+        .unwrap_or(path)
+        .split('/')
+        .skip(1);
+    let (collection, id) = (segments.next()?, segments.next()?);
+
+    Some(match collection {
+        "services" => api.service(id, false).await.ok()?.1.spec.name,
+        "secrets" => api.object(Kind::Secret, id).await.ok()?.head.name,
+        "configs" => api.object(Kind::Config, id).await.ok()?.head.name,
+        "networks" => api.object(Kind::Network, id).await.ok()?.head.name,
+        "nodes" => api.node(id).await.ok()?.1.hostname().to_owned(),
+        "tasks" => {
+            let (_, task) = api.task(id).await.ok()?;
+            api.service(&task.service.to_string(), false)
+                .await
+                .ok()?
+                .1
+                .spec
+                .name
+        }
+        _ => return None,
+    })
+}

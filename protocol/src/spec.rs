@@ -39,6 +39,7 @@ mod ports;
 pub mod rebalance;
 mod requirements;
 pub mod schedule;
+pub mod secret_variables;
 pub mod security;
 pub mod sent_files;
 pub mod standby;

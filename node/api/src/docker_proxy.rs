@@ -34,6 +34,7 @@ use crate::server::caller::{Caller, QuotaKey};
 use crate::server::relay::{PendingUpgrade, remove_hop_by_hop, upstream_request};
 
 pub(super) mod overlay;
+mod redact;
 pub mod routing;
 
 /// Limits on concurrent requests to the engine, streaming ones included: in total, per remote client, and a reserve

@@ -36,13 +36,13 @@ use tokio::io::AsyncRead;
 use tokio::sync::OnceCell;
 
 use crate::disk_space;
-use crate::driver::image_volumes;
 use crate::driver::standalone::StandaloneContainers;
 use crate::driver::volumes::Volumes;
 use crate::driver::{
     Capacity, Driver, DriverError, Exit, HealthReport, ImageInfo, LogLine, LogQuery,
     MISSING_DEVICE, PullProgress, RemovedImage, remove_all,
 };
+use crate::driver::{image_volumes, secret_variables};
 
 use self::egress::NodeBridge;
 use self::errors::{bad_request, failed, is_port_conflict, message, status};
@@ -234,7 +234,12 @@ impl DockerDriver {
         plan: &ContainerPlan,
         egress: Option<&Egress>,
     ) -> Result<String, DriverError> {
-        let error = match self.create(plan, egress).await {
+        let resolved =
+            secret_variables::resolve_outside(plan).map_err(|error| DriverError::Failed {
+                what: "failed to read a variable from its secret".to_owned(),
+                source: error.into(),
+            })?;
+        let error = match self.create(&resolved, egress).await {
             Ok(id) => return Ok(id),
             Err(error) => error,
         };

@@ -36,6 +36,7 @@ pub mod inventory;
 pub mod metrics;
 pub mod path_lookup;
 pub mod persistent_data;
+pub(crate) mod secret_variables;
 pub mod secrets;
 pub mod sent_files;
 pub mod standalone;

@@ -163,6 +163,7 @@ pub(super) fn validate(container: &ContainerSpec) -> Result<(), SpecError> {
         file.owner_and_mode()?;
     }
 
+    super::secret_variables::validate(container)?;
     if container.configs.iter().any(|config| config.runtime.is_set) {
         return unsupported("configs that are not mounted as files are");
     }

@@ -43,7 +43,7 @@ pub(super) fn convert(
         .filter_map(|host| host.split_once(':'))
         .map(|(name, address)| format!("{address} {name}"));
 
-    Ok(ContainerSpec {
+    let container = ContainerSpec {
         image: image.to_owned(),
         resolved_images: Vec::new(),
         command,
@@ -79,7 +79,8 @@ pub(super) fn convert(
         capability_add,
         capability_drop,
         ulimits: service.ulimits.iter().map(ulimit).collect(),
-    })
+    };
+    Ok(container.without_shadowed_variables())
 }
 
 /// Returns a variable as `NAME=VALUE`. Nodes expand Swarm's templates in values, so any other template is escaped.

@@ -55,7 +55,8 @@ pub(crate) async fn forward(
             if let Some(uri) = api.resolve_hostname_in_uri(name, request.uri()).await {
                 *request.uri_mut() = uri;
             }
-            api.forward_and_translate(engine, request).await
+            let response = api.forward_and_translate(engine, request).await?;
+            super::redact::inspection(engine, response).await
         }
         _ => engine.forward(request).await,
     }

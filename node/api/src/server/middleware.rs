@@ -137,6 +137,7 @@ fn route(
     let uri = strip_version(request.uri())?;
     if caller.read_only {
         read_only::check(request.method(), uri.path())?;
+        read_only::check_query(&uri)?;
     }
     Ok((engine_for(api, request, &uri)?, uri))
 }

@@ -3,7 +3,8 @@
 //!
 //! Paths that are not listed are rejected, so a new route is closed by default.
 
-use axum::http::{Method, StatusCode};
+use axum::extract::Query;
+use axum::http::{Method, StatusCode, Uri};
 
 use crate::ApiError;
 
@@ -81,6 +82,35 @@ pub(super) fn check(method: &Method, path: &str) -> Result<(), ApiError> {
     Err(ApiError::new(StatusCode::FORBIDDEN, text))
 }
 
+/// Rejects the arguments of `ps` that could show the environment of a process, with its variables from secrets.
+pub(super) fn check_query(uri: &Uri) -> Result<(), ApiError> {
+    if !uri.path().ends_with("/top") {
+        return Ok(());
+    }
+    let Query(pairs) = Query::<Vec<(String, String)>>::try_from_uri(uri)
+        .map_err(|error| ApiError::invalid(error.body_text()))?;
+    if pairs
+        .iter()
+        .all(|(_, arguments)| hides_environment(arguments))
+    {
+        return Ok(());
+    }
+
+    let text = "this socket only reads, and these arguments of ps may show secrets; use '-ef', 'aux' or '-eo COLUMNS'";
+    Err(ApiError::new(StatusCode::FORBIDDEN, text))
+}
+
+/// The BSD option `e` shows the environment, and `ps` reads options with a dash as BSD's if they are invalid otherwise.
+fn hides_environment(arguments: &str) -> bool {
+    match Vec::from_iter(arguments.split_whitespace())[..] {
+        ["-e" | "-ef" | "-eF" | "-el" | "-elf" | "-eLf" | "-efww"] => true,
+        ["-o" | "-eo" | "o" | "axo" | "-axo", columns] | ["-e", "-o", columns] => {
+            !columns.contains("env")
+        }
+        _ => !arguments.contains('e'),
+    }
+}
+
 fn matches_pattern(path: &str, pattern: &str) -> bool {
     if let Some((before, after)) = pattern.split_once("**") {
         let name = path
@@ -97,6 +127,31 @@ fn matches_pattern(path: &str, pattern: &str) -> bool {
             (Some(part), Some("*")) if !part.is_empty() => {}
             (Some(part), Some(wanted)) if part == wanted => {}
             _ => return false,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ps_may_not_show_the_environment() {
+        for (arguments, is_allowed) in [
+            ("", true),
+            ("aux", true),
+            ("-eo+pid,user", true),
+            ("auxe", false),
+            ("-e+-x", false),
+            ("-o+pid,environ", false),
+            ("aux&ps_args=%65", false),
+        ] {
+            let uri = format!("/containers/web/top?ps_args={arguments}");
+            assert_eq!(
+                check_query(&uri.parse().unwrap()).is_ok(),
+                is_allowed,
+                "{arguments}"
+            );
         }
     }
 }

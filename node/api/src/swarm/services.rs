@@ -336,6 +336,15 @@ impl Api {
         if rebalance::is_changed(&spec, before) {
             rebalance::validate(&spec)?;
         }
+        if !spec
+            .task_template
+            .container_spec
+            .secret_variables()
+            .is_empty()
+        {
+            let level = self.backend.snapshot(SnapshotQuery::default()).await?.level;
+            level.require(Level::RELEASES, "a variable from a secret")?;
+        }
         if let Some(setting) = spec.task_template.container_spec.extended_setting() {
             let level = self.backend.snapshot(SnapshotQuery::default()).await?.level;
             level.require(Level::EXTENDED_SETTINGS, setting)?;

@@ -32,16 +32,13 @@ use tokio::sync::Semaphore;
 use zeroize::Zeroizing;
 
 use super::DriverError;
+use super::secret_variables::{self, RAMFS_MAGIC, TMPFS_MAGIC};
 use super::sent_files::{Archives, SentFiles};
 use super::volumes::Volumes;
 
 /// Directories that are expected to be on an in-memory file system, in order of preference. Docker Engine must see the
 /// same file system there.
 const TMPFS_DIRECTORIES: [&str; 2] = [RUNTIME_DIR, "/dev/shm"];
-
-/// Magic numbers of the in-memory file systems. Source: Linux, `statfs(2)`.
-const TMPFS_MAGIC: u64 = 0x0102_1994;
-const RAMFS_MAGIC: u64 = 0x8584_58f6;
 
 /// Maximum number of tasks whose files are fetched concurrently; others wait.
 const CONCURRENT_FETCHES_MAX: usize = 4;
@@ -209,7 +206,10 @@ impl TaskFiles {
             contents.push(self.fetch(plan.task, file).await?);
         }
 
-        let mounts = self.write(&plan, &expand_templates(&plan, contents)?)?;
+        let contents = expand_templates(&plan, contents)?;
+        secret_variables::declare(&mut plan, &contents)?;
+
+        let mounts = self.write(&plan, &contents)?;
         plan.spec.mounts.extend(mounts);
         Ok(plan)
     }

@@ -19,6 +19,7 @@ pub(crate) mod laptop;
 mod mounts;
 mod overlap;
 mod removal;
+mod secret_variables;
 
 /// The job has to complete before `web` is created, and `web` has to be healthy before `late` is.
 const FILE: &str = r#"

@@ -185,7 +185,11 @@ fn check_level(spec: &ServiceSpec, cluster: &Cluster) -> Result<(), LevelTooLow>
     for feature in labels::new_features(spec, cluster.spec(&spec.name)) {
         level.require(feature.level, feature.name)?;
     }
-    if let Some(setting) = spec.task_template.container_spec.extended_setting() {
+    let container = &spec.task_template.container_spec;
+    if !container.secret_variables().is_empty() {
+        level.require(Level::RELEASES, "a variable from a secret")?;
+    }
+    if let Some(setting) = container.extended_setting() {
         level.require(Level::EXTENDED_SETTINGS, setting)?;
     }
 

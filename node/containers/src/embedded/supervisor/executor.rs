@@ -18,6 +18,7 @@ use super::init;
 use super::nsenter::{reset_signals, restrict};
 use super::security::seccomp::Filters;
 use super::stdio::pty::set_up_terminal;
+use crate::driver::secret_variables;
 
 /// Drops privileges, and executes the program when the container is started. A successful exec closes `error_pipe`
 /// without writing to it.
@@ -52,16 +53,11 @@ pub fn await_exec(mut error_pipe: impl Read) -> io::Result<()> {
 
 impl Executor for FilteringExecutor {
     fn exec(&self, _spec: &Spec) -> Result<(), ExecutorError> {
-        let pairs = self
-            .env
-            .iter()
-            .filter_map(|variable| variable.split_once('='));
         let mut command = Command::new(&self.program);
         command
             .args(&self.args[1..])
             .arg0(&self.args[0])
-            .env_clear()
-            .envs(pairs);
+            .env_clear();
 
         reset_signals();
         let forked = if self.is_init {
@@ -69,8 +65,11 @@ impl Executor for FilteringExecutor {
         } else {
             Ok(())
         };
-        let error = match forked {
-            Ok(()) => command.exec(), // returns only on failure
+        let error = match forked.and_then(|()| secret_variables::resolve_inside(&self.env)) {
+            // This returns only on failure.
+            Ok(env) => command
+                .envs(env.iter().filter_map(|variable| variable.split_once('=')))
+                .exec(),
             Err(error) => error,
         };
 

@@ -27,6 +27,7 @@ use rustix::thread::{
 use super::error::{SuperviseError, failed};
 use super::security::seccomp::Filters;
 use super::{OOM_SCORE, filters};
+use crate::driver::secret_variables;
 use crate::embedded::bundle::Bundle;
 use crate::embedded::cgroup;
 
@@ -61,9 +62,6 @@ pub fn enter(bundle: &Bundle, container: &OwnedFd, spec: ExecSpec) -> Result<Pid
         .arg0(args.first().unwrap_or(&program))
         .args(args.iter().skip(1))
         .current_dir(process.cwd());
-    command
-        .env_clear()
-        .envs(env.iter().filter_map(|variable| variable.split_once('=')));
     command.stdin(stdin).stdout(stdout).stderr(stderr);
 
     if let Some(score) = process.oom_score_adj() {
@@ -90,6 +88,12 @@ pub fn enter(bundle: &Bundle, container: &OwnedFd, spec: ExecSpec) -> Result<Pid
         | ThreadNameSpaceType::CONTROL_GROUP;
     move_into_thread_name_spaces(container.as_fd(), namespaces)
         .map_err(failed("failed to enter the container's namespaces"))?;
+
+    let env = secret_variables::resolve_inside(&env)
+        .map_err(failed("failed to read a variable from its secret"))?;
+    command
+        .env_clear()
+        .envs(env.iter().filter_map(|variable| variable.split_once('=')));
 
     // SAFETY: this process has one thread, so its child may call any function.
     unsafe { command.pre_exec(move || confine(&groups, &process, &filters)) };

@@ -1,6 +1,6 @@
-# Runs the shards each night, so that their failures do not accumulate until a release.
+# Runs the shards and the audit each night, so that their failures do not accumulate until a release.
 #
-# Untried: actionlint accepts this file, but it has never run on a forge.
+# Untried: this file has never run on a forge.
 name: nightly
 
 on:
@@ -16,3 +16,14 @@ jobs:
     uses: ./.github/workflows/suite.yml
     with:
       parts: '["shard-1", "shard-2", "shard-3"]'
+  # Unlike a shard, this also fails if the advisories are unavailable.
+  audit:
+    runs-on: ubuntu-latest
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - run: scripts/audit
+        env:
+          GITHUB_TOKEN: ${{ github.token }}

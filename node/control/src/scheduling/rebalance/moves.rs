@@ -12,7 +12,7 @@ use shoal_protocol::spec::data_class::Event;
 use shoal_protocol::spec::mount::MountKind;
 use shoal_protocol::spec::node_loss::NODE;
 use shoal_protocol::spec::{
-    Availability, GenericResources, ModeKind, RestartCondition, ServiceSpec,
+    Availability, GenericResources, ModeKind, Mount, RestartCondition, ServiceSpec,
 };
 use shoal_protocol::value::{ServiceObject, SlotTask, TaskMove, UpdateState};
 use shoal_protocol::{NodeId, ServiceId, TaskState};
@@ -78,9 +78,8 @@ fn movable_replicas<'a>(
     let ModeKind::Replicated { replicas: wanted } = spec.mode.kind() else {
         return Err(Immovable::NotReplicated);
     };
-    // Even a volume that is only read may be missing on another node.
     let mounts = &spec.task_template.container_spec.mounts;
-    if mounts.iter().any(|mount| mount.kind == MountKind::Volume) {
+    if mounts.iter().any(may_be_missing_elsewhere) {
         return Err(Immovable::Stateful);
     }
     if wanted == 1 && spec.task_template.restart_policy.condition == RestartCondition::None {
@@ -109,6 +108,12 @@ fn movable_replicas<'a>(
         return Err(not_running(spec));
     }
     Ok(replicas)
+}
+
+/// Returns true for a volume, even one that is only read, unless each task gets its files from a deployment's archive.
+fn may_be_missing_elsewhere(mount: &Mount) -> bool {
+    let is_sent = mount.archive().is_some() && mount.read_only && !mount.is_named_volume();
+    mount.kind == MountKind::Volume && !is_sent
 }
 
 /// Returns the node of a task, if the node is ready and the task runs.
@@ -299,6 +304,24 @@ mod tests {
             .count();
             let after = [0, 1, 2].map(|node| cluster.nodes[&NodeId(node)].usage.tasks);
             assert_eq!((after, made), (want, moves), "{name}");
+        }
+    }
+
+    #[test]
+    fn only_a_volume_of_sent_files_lets_a_task_move() {
+        let sent = r#""VolumeOptions": {"Labels": {"shoal.stack.files": "html"}}"#;
+        for (fields, stays) in [
+            (format!(r#""ReadOnly": true, {sent}"#), false),
+            (format!(r#""ReadOnly": false, {sent}"#), true),
+            (
+                format!(r#""ReadOnly": true, "Source": "html", {sent}"#),
+                true,
+            ),
+            (r#""ReadOnly": true"#.to_owned(), true),
+        ] {
+            let json = format!(r#"{{"Type": "volume", {fields}}}"#);
+            let mount = shoal_protocol::json::read(&json).unwrap();
+            assert_eq!(may_be_missing_elsewhere(&mount), stays, "{fields}");
         }
     }
 }

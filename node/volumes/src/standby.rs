@@ -77,6 +77,8 @@ struct Findings {
     obstacles: BTreeMap<String, String>,
     /// The copies that did not fit on the disk. They stay listed after another node has become their standby.
     oversized: BTreeMap<String, Shortage>,
+    /// See [`shoal_control::storage::volumes::plan::Inventory::caught_up`].
+    caught_up: BTreeMap<String, Identity>,
     /// The lease terms that the watchdog has received.
     fences: BTreeMap<String, Fence>,
     recalls: BTreeMap<String, Recall>,

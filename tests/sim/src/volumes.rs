@@ -39,6 +39,7 @@ pub struct Storage {
     /// The least time from one replication cycle to the next.
     pub(super) cycle_time: Duration,
     next_cycle: Time,
+    caught_up: BTreeMap<String, Identity>,
     /// True while the disk is nearly full.
     pub needs_room: bool,
     /// True if no task with a volume can start, for a reason that the node does not foresee.
@@ -147,6 +148,7 @@ impl Storage {
     fn inventory(&self) -> Inventory {
         Inventory {
             needs_room: self.needs_room,
+            caught_up: self.caught_up.clone(),
             volumes: self
                 .volumes
                 .iter()
@@ -301,7 +303,10 @@ impl Sim {
                     && self.hosts[primary].storage.volumes.contains_key(name)
             }
             Step::Replicate(_) => self.hosts[index].storage.next_cycle <= self.now,
-            Step::Identify(_) | Step::RemovePartialCopy(_) | Step::SetCopyAside(_) => true,
+            Step::Identify(_)
+            | Step::CatchUp(_)
+            | Step::RemovePartialCopy(_)
+            | Step::SetCopyAside(_) => true,
         };
         if !is_possible {
             return;
@@ -356,6 +361,10 @@ impl Sim {
                     .expect("it is in the inventory");
                 storage.set_aside(&name, rows);
             }
+            Step::CatchUp(replication) => {
+                storage.caught_up.extend(replication.volumes.clone());
+                self.replicate(index, replication);
+            }
             Step::Replicate(replication) => self.replicate(index, replication),
         }
     }
@@ -368,7 +377,7 @@ impl Sim {
 
         let mut copies = Vec::new();
         for (name, identity) in replication.volumes {
-            let Some(rows) = self.rows_to_send(primary, &name, identity) else {
+            let Some(rows) = self.rows_to_send(primary, index, &name, identity) else {
                 return;
             };
             let copy = StandbyCopy {
@@ -387,12 +396,18 @@ impl Sim {
         }
     }
 
-    /// Returns the rows of a volume, if a host is its primary and has it with this identity.
-    fn rows_to_send(&self, primary: usize, name: &str, identity: Identity) -> Option<Vec<u64>> {
-        let volume = self.hosts[primary].storage.volumes.get(name)?;
-        let is_primary = self
-            .standby_plan(primary)?
-            .is_primary(name, volume.identity);
-        (is_primary && volume.identity == Some(identity)).then(|| volume.rows.clone())
+    /// Returns the rows of a volume, if a host has it with this identity and may send it.
+    fn rows_to_send(
+        &self,
+        from: usize,
+        to: usize,
+        name: &str,
+        identity: Identity,
+    ) -> Option<Vec<u64>> {
+        let volume = self.hosts[from].storage.volumes.get(name)?;
+        let may_send = self
+            .standby_plan(from)?
+            .may_send(name, identity, self.hosts[to].id);
+        (may_send && volume.identity == Some(identity)).then(|| volume.rows.clone())
     }
 }

@@ -59,6 +59,10 @@ impl Standby {
 
         hidden.extend(self.moves.hidden());
         inventory.volumes.retain(|name, _| !hidden.contains(name));
+
+        let caught_up = &mut self.findings.lock().caught_up;
+        caught_up.retain(|name, _| inventory.copies.contains_key(name));
+        inventory.caught_up.clone_from(caught_up);
         Ok(inventory)
     }
 

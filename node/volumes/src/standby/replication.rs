@@ -25,6 +25,9 @@ const RETRY_MIN: Duration = Duration::from_secs(2);
 /// Interval at which to check whether the readers of a copy have exited.
 const READER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
+/// How long a last cycle may delay a promotion.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(25);
+
 /// Carries the result of a cycle that a primary has asked for.
 type Reply = oneshot::Sender<Result<(), String>>;
 
@@ -129,6 +132,26 @@ impl Standby {
             let due = Instant::now() + delay(job.policy.interval, started.elapsed(), failures);
             reply = self.wait_until_due(job, due, &mut requests, stop).await;
         }
+    }
+
+    /// Tries to fetch one cycle, which the promotion then applies. A failure leaves the copies as they were.
+    pub(super) async fn catch_up(self: &Arc<Self>, job: &Replication, stop: &CancellationToken) {
+        let mut progress = None;
+        let mut cycle = std::pin::pin!(self.receive_cycle(job, &mut progress, stop));
+        let result = match tokio::time::timeout(CATCH_UP_TIMEOUT, &mut cycle).await {
+            Ok(result) => result,
+            Err(_) => {
+                stop.cancel();
+                cycle.await
+            }
+        };
+
+        let volumes = job.volumes.keys();
+        match result {
+            Ok(_) => tracing::info!(?volumes, "fetched the last writes before a promotion"),
+            Err(error) => tracing::warn!(?volumes, %error, "promoting without the last writes"),
+        }
+        self.findings.lock().caught_up.extend(job.volumes.clone());
     }
 
     /// Runs one cycle for all volumes or, if that fails, one for each part. That way, a volume that does not fit or

@@ -227,12 +227,11 @@ impl Standby {
         Ok((data, policy))
     }
 
-    /// Returns the policy of a volume if the plan has this node as its primary, and `standby` as its standby.
+    /// Returns the policy of a volume if the plan lets this node send it to `standby`.
     fn policy_for(&self, standby: NodeId, wanted: &Wanted) -> Option<StandbyPolicy> {
         let name = &wanted.name;
         let plan = self.moves.plan()?;
-        let is_primary = plan.is_primary(name, Some(wanted.identity));
-        if !is_primary || plan.records[name].standby != Some(standby) {
+        if !plan.may_send(name, wanted.identity, standby) {
             return None;
         }
         plan.policy(name)

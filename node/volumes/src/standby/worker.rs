@@ -180,6 +180,10 @@ impl Standby {
             Step::RemovePartialCopy(name) => self.remove_copy(name).await,
             Step::RemoveCopy(name, primary) => self.remove_spare_copy(name, *primary).await,
             Step::SetCopyAside(name) => self.set_copy_aside(name).await,
+            Step::CatchUp(replication) => {
+                self.catch_up(replication, &stop).await;
+                Ok(())
+            }
             Step::Replicate(replication) => {
                 self.replicate(replication, &stop).await;
                 Ok(())

@@ -31,10 +31,17 @@ fn promoted_databases_are_whole_whichever_node_died() -> Result<()> {
 #[ignore = "needs root"]
 fn a_switchover_from_a_full_disk_loses_no_row() -> Result<()> {
     let cluster = three_nodes(Driver::Embedded)?;
-    check(&cluster, fill_and_promote(&cluster))
+    check(&cluster, fill_and_promote(&cluster, "wait"))
 }
 
-fn fill_and_promote(lab: &Lab) -> Result<()> {
+#[test]
+#[ignore = "needs root"]
+fn an_automatic_switchover_loses_no_row_either() -> Result<()> {
+    let cluster = three_nodes(Driver::Embedded)?;
+    check(&cluster, fill_and_promote(&cluster, "promote"))
+}
+
+fn fill_and_promote(lab: &Lab, on_node_loss: &str) -> Result<()> {
     let rounds: usize = std::env::var("SHOAL_ROUNDS").map_or(Ok(2), |rounds| rounds.parse())?;
     for node in [lab.node(2), lab.node(3)] {
         super::volumes::limit_disk(node, "1g")?;
@@ -54,7 +61,10 @@ fn fill_and_promote(lab: &Lab) -> Result<()> {
         )],
     )?;
     wait_until("it writes", WAIT * 3, || Ok(out.join("postgres").exists()))?;
-    shoal(lab, "service update -d --standby 1h postgres")?;
+    shoal(
+        lab,
+        &format!("service update -d --standby 1h --on-node-loss {on_node_loss} postgres"),
+    )?;
 
     for round in 0..rounds {
         wait_for_copies(lab, 2, WAIT * 3)?;
@@ -70,9 +80,15 @@ fn fill_and_promote(lab: &Lab) -> Result<()> {
             let bytes = space.f_bavail * space.f_frsize - 500_000;
             Ok(rustix::fs::fallocate(ballast, FallocateFlags::empty(), 0, bytes).is_ok())
         })?;
-        super::wait_for_text(lab, "status", "run 'shoal volume promote postgres")?;
+        if on_node_loss == "wait" {
+            super::wait_for_text(lab, "status", "run 'shoal volume promote postgres")?;
+            shoal(lab, "volume promote -dy postgres")?;
+        } else {
+            wait_until("it runs on the standby", WAIT * 4, || {
+                Ok(!lab.node(3 - round % 2).tasks().is_empty())
+            })?;
+        }
 
-        shoal(lab, "volume promote -dy postgres")?;
         let written = fs::read_to_string(out.join("postgres"))?;
         let rows = written
             .lines()

@@ -17,6 +17,8 @@ use super::{Group, copy_on, is_on_primary, users};
 use crate::state::store::Store;
 use crate::storage::data::FIRST_SLOT;
 
+mod catch_up;
+
 /// How long a copy is kept after the last service stopped asking for it, unless the disk runs out of space.
 pub const RETIRED_COPY_KEPT: Duration = Duration::from_secs(24 * 60 * 60);
 
@@ -44,6 +46,8 @@ pub struct Plan {
     pub released: BTreeSet<String>,
     /// The volumes that this node is about to take over, and to which their former primary may still write.
     pub contested: BTreeSet<String>,
+    /// The volumes that this node is about to take over from an unfit primary that can still read them.
+    pub still_readable: BTreeSet<String>,
     /// For each job with a schedule and each copy that it mounts, the age from which that copy is late.
     pub late_after: BTreeMap<(ServiceId, String), Duration>,
     /// The cluster's level.
@@ -65,6 +69,8 @@ pub struct Inventory {
     pub damaged: BTreeMap<String, String>,
     /// The copies that the machine received before it became this node.
     pub inherited: BTreeSet<String>,
+    /// The copies for which [`Step::CatchUp`] has been tried, each with the identity that it asked for.
+    pub caught_up: BTreeMap<String, Identity>,
     /// True if the disk of the copies is nearly full.
     pub needs_room: bool,
 }
@@ -76,6 +82,8 @@ pub enum Step {
     Identify(String),
     /// Rename a superseded volume, once no container uses it.
     SetAside(String),
+    /// Before a promotion, try one last cycle from the former primary, whose writers have stopped.
+    CatchUp(Replication),
     /// Turn a copy into the volume with this identity. A volume of that name is set aside first.
     Promote(String, Identity),
     /// Give the volume `chosen` this name and identity. Another volume of that name is set aside first.
@@ -138,7 +146,9 @@ impl Step {
             | Self::RemoveCopy(name, _)
             | Self::SetCopyAside(name) => vec![name],
             Self::Adopt { name, .. } => vec![name],
-            Self::Replicate(replication) => replication.volumes.keys().collect(),
+            Self::Replicate(replication) | Self::CatchUp(replication) => {
+                replication.volumes.keys().collect()
+            }
         }
     }
 }
@@ -197,6 +207,7 @@ impl Plan {
             bound,
             released,
             contested,
+            still_readable: catch_up::still_readable(store, me),
             late_after: backup_limits(store),
             level: store.level(),
         }
@@ -298,6 +309,8 @@ impl Plan {
                 None => steps.extend(self.copy_step(name, disk, now)),
             }
         }
+
+        self.catch_up_first(&mut steps, disk);
 
         // Volumes are copied only while none of them has another step.
         let busy: BTreeSet<String> = steps.iter().flat_map(Step::volumes).cloned().collect();

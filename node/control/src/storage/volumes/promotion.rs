@@ -451,6 +451,15 @@ impl Successor {
                 "at most the last {} before it was lost, and what it wrote while it was cut off",
                 age_text(age.saturating_sub(down_for).as_secs())
             ),
+            Liveness::Up
+                if self.cause == Cause::NodeLoss
+                    && can_send_last_cycle(facts, record, self.node) =>
+            {
+                format!(
+                    "the last {}, unless a last cycle has fetched that",
+                    age_text(age.as_secs())
+                )
+            }
             Liveness::Up | Liveness::Unknown => format!("the last {}", age_text(age.as_secs())),
         };
         let how = match self.cause {

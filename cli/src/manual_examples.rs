@@ -65,9 +65,8 @@ fn compose_file(block: &str) -> Option<String> {
 
 #[test]
 fn every_compose_file_of_the_manual_is_read_without_a_warning() {
-    let environment = BTreeMap::from(
-        ["SITE", "API_KEY"].map(|name| (name.to_owned(), "example.com".to_owned())),
-    );
+    let environment =
+        BTreeMap::from(["SITE", "API_KEY"].map(|name| (name.to_owned(), "example.com".to_owned())));
     let mut count = 0;
     for page in shoal_manual::pages() {
         let blocks = page.blocks.iter().filter(|block| block.language == "yaml");

@@ -11,10 +11,12 @@ use shoal_tests::shoal::text;
 use shoal_tests::standby::wait_for_copies;
 use shoal_tests::wait::{wait_for, wait_until};
 
-use super::{V0_3, V0_4, containers, replace};
+use super::{V0_3, V0_4, V0_5, containers, replace};
 use crate::{CREATE, WAIT, check, cluster};
 
 const SITE: &str = "site.lan";
+/// This route has its only task on n2, so requests cross between the versions in both directions.
+const REMOTE_SITE: &str = "db.lan";
 
 #[test]
 #[ignore = "needs root"]
@@ -32,7 +34,17 @@ fn workloads_of_0_3_with_roles_go_forward_and_back_with_no_container_replaced() 
 #[test]
 #[ignore = "needs root"]
 fn workloads_of_0_4_on_peers_go_forward_and_back_with_no_container_replaced() -> Result<()> {
-    let old = released_programs(V0_4)?;
+    on_peers_of(V0_4)
+}
+
+#[test]
+#[ignore = "needs root"]
+fn workloads_of_0_5_on_peers_go_forward_and_back_with_no_container_replaced() -> Result<()> {
+    on_peers_of(V0_5)
+}
+
+fn on_peers_of(release: &str) -> Result<()> {
+    let old = released_programs(release)?;
     let cluster = cluster(3, Driver::Embedded, |config| config.bin_dir = old.clone())?;
     cluster.form()?;
     cluster.load_image()?;
@@ -72,7 +84,14 @@ fn go_forward_and_back(lab: &Lab, old: &Path, new: &Path) -> Result<()> {
 fn create_site(lab: &Lab) -> Result<TlsClient> {
     let shoal = lab.node(1).shoal();
     let route = format!("--http={SITE}:80,tls=internal");
-    let site = ["--name=site", "--replicas=3", &route, IMAGE];
+    // Versions before 0.5 ignore the label.
+    let site = [
+        "--name=site",
+        "--replicas=3",
+        "--label=shoal.update=guarded",
+        &route,
+        IMAGE,
+    ];
     shoal.ok(&[&CREATE[..], &site].concat())?;
 
     let (root, _) = wait_for("the private CA has a root", WAIT, || {
@@ -85,6 +104,7 @@ fn create_site(lab: &Lab) -> Result<TlsClient> {
 fn create_database(lab: &Lab) -> Result<()> {
     let db = [
         "--name=db",
+        &format!("--http={REMOTE_SITE}:80,tls=internal"),
         "--standby=1s",
         "--mount=source=db,target=/data",
         "--label=shoal.node=n2",
@@ -111,17 +131,18 @@ fn create_job(lab: &Lab) -> Result<()> {
 }
 
 fn check_workloads(lab: &Lab, client: &TlsClient, step: &str) -> Result<()> {
-    wait_for_site(lab, client, step)?;
+    wait_for_site(lab, client, SITE, step)?;
+    wait_for_site(lab, client, REMOTE_SITE, step)?;
     wait_for_round(lab, step)?;
     wait_for_run(lab, step)
 }
 
-fn wait_for_site(lab: &Lab, client: &TlsClient, step: &str) -> Result<()> {
+fn wait_for_site(lab: &Lab, client: &TlsClient, site: &str, step: &str) -> Result<()> {
     for node in lab.nodes() {
         let address = node.address();
-        wait_until(&format!("{step}: {address} serves the site"), WAIT, || {
+        wait_until(&format!("{step}: {address} serves {site}"), WAIT, || {
             let answer = in_namespace(lab.client_namespace().as_deref(), || {
-                client.get(&mut TcpStream::connect((address, 443))?, SITE, "/", WAIT)
+                client.get(&mut TcpStream::connect((address, 443))?, site, "/", WAIT)
             })?;
             ensure!(answer.status == 200, "status {}", answer.status);
             Ok(true)

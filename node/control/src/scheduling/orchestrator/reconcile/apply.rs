@@ -54,10 +54,10 @@ impl Reconciler<'_, '_> {
     /// Stops the tasks of a slot while a deployment holds its service. The slot stays, and remembers its data.
     pub(super) fn hold_slot(&mut self, slot: &mut Slot) {
         self.remember_home(slot);
+        // Even a task without a node stays in the history. Otherwise a failed predecessor would finish the slot.
         for position in current_positions(slot, 0) {
             self.stop(slot, position, Reason::Held);
         }
-        slot::forget_unplaced(slot);
     }
 
     /// Tells a task to stop. If its node has not reported the task yet, its resources are free at once.

@@ -190,6 +190,28 @@ fn a_hold_stops_the_tasks_or_only_the_update_until_it_ends() {
 }
 
 #[test]
+fn a_restart_that_waits_for_a_node_continues_after_a_hold() {
+    let mut world = World::new(1, &spec(1, "a", ""));
+    world.settle();
+    world.set_availability(1, Availability::Pause);
+    world.end(1, TaskState::Failed, "disk full");
+    world.settle_and_wait(10);
+    assert_eq!(world.current()[0].1.node, None);
+
+    world.desired.as_mut().unwrap().hold = Some(Hold {
+        token: 1,
+        renewals: 0,
+        stops_tasks: true,
+    });
+    world.settle();
+    world.desired.as_mut().unwrap().hold = None;
+    world.set_availability(1, Availability::Active);
+    world.settle_and_wait(10);
+
+    assert_eq!(world.nodes_used(), [1]);
+}
+
+#[test]
 fn a_bad_version_costs_no_old_task() {
     let failures: [(Failure, &str); 5] = [
         (

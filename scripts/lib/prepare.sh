@@ -67,6 +67,18 @@ build_image() {
   stage "build the image $1" scripts/debian-image "$@"
 }
 
+# Installs the Python packages of the file $2 into target/images/$1, for the Python of the tutorial's image.
+fetch_for_image() {
+  local into=target/images/$1
+  cmp -s "$2" "$into/requirements.txt" && return
+  loudly "installing the packages of $2 from PyPI into $into"
+  rm -rf "$into"
+  # pip would leave these two backports out if this machine's Python is newer.
+  target/backup-venv/bin/pip install --quiet --disable-pip-version-check --python-version 3.11 --only-binary :all: \
+    --target "$into" -r "$2" async-timeout typing-extensions
+  cp "$2" "$into/requirements.txt"
+}
+
 build_release() {
   stage "build release $1" scripts/build-release "$1"
 }
@@ -192,6 +204,9 @@ prepare_manual() {
   prepare_tutorial
   need journalctl systemd
   need psql postgresql-client
+  build_image php php8.2-{cli,fpm} tzdata nginx nginx-common
+  fetch_for_image django docs/examples/django/requirements.txt
+  fetch_for_image aws-cli tests/manual/images/aws-cli/requirements.txt
   need_newest_client
   build_release 5a561b2
 }

@@ -18,13 +18,13 @@ load_postgres() {
 }
 
 # Builds the image $2 on the image $1 of scripts/debian-image. That lacks the history which later builds need; squashing
-# writes one.
+# writes one. Further arguments are flags for the build.
 build_stand_in() {
   export SHOAL_BUILDER=buildah BUILDAH_ISOLATION=chroot CONTAINERS_STORAGE_CONF=$STORY_DIR/storage.conf
   printf '%s\n' '[storage]' "driver = 'overlay'" "graphroot = '$STORY_DIR/buildah'" "runroot = '/run/buildah'" \
     >"$CONTAINERS_STORAGE_CONF"
   buildah pull --quiet "docker-archive:$repository/target/images/$1.tar"
-  buildah build --quiet --pull-never --squash --format docker --tag "docker.io/library/$2" "$manual/images/${2%:*}"
+  buildah build --quiet --pull-never --squash --format docker --tag "docker.io/library/$2" "${@:3}" "$manual/images/${2%:*}"
 }
 
 # Loads these images on all nodes. Each is busybox, with the script images/NAME as its entry point if there is one.

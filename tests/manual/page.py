@@ -1,7 +1,7 @@
 """Reads the code blocks of a page of the manual, and compares output with them.
 
-page.py block PAGE NUMBER   prints a block, counted from 0, as assignments for reader.sh
-page.py compare PRINTED     fails unless the standard input fits that output; further arguments are patterns that vary
+page.py block PAGE WORDS READ   prints the first block that starts with WORDS and whose number is not in READ
+page.py compare PRINTED         fails unless the standard input fits; further arguments are patterns that vary
 """
 
 import re
@@ -51,9 +51,17 @@ def parse_commands(language: str, text: str) -> list[Command]:
     return commands
 
 
-def assignments(page: str, number: int) -> Iterator[str]:
-    language, text = re.findall(r"^```(\w*)\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)[number]
-    commands = parse_commands(language, text)
+def find_block(page: str, words: str, read: list[str]) -> tuple[int, str, list[Command]]:
+    blocks = re.findall(r"^```(\w*)\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
+    for number, (language, text) in enumerate(blocks):
+        commands = parse_commands(language, text)
+        if str(number) not in read and (commands[0].line if commands else text).startswith(words):
+            return number, text, commands
+    sys.exit(f"no unread block starts with '{words}'")
+
+
+def assignments(number: int, text: str, commands: list[Command]) -> Iterator[str]:
+    yield f"block_number={number}"
     yield f"block_text={shlex.quote(text)}"
     yield f"block_prompts=({shlex.join(command.prompt for command in commands)})"
     yield f"block_commands=({shlex.join(command.line for command in commands)})"
@@ -79,8 +87,8 @@ def normalize(output: str, varying: list[str]) -> Iterator[str]:
 
 
 match sys.argv[1:]:
-    case ["block", path, number]:
-        print("\n".join(assignments(Path(path).read_text(), int(number))))
+    case ["block", path, words, read]:
+        print("\n".join(assignments(*find_block(Path(path).read_text(), words, read.split()))))
     case ["compare", printed, *patterns]:
         sys.exit(0 if fits(printed, sys.stdin.read(), [pattern for pattern in patterns if pattern]) else 1)
     case _:

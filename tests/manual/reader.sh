@@ -1,8 +1,9 @@
 # Follows a page of the manual as a reader would, on machines in namespaces.
 #
-# The script pages/NAME belongs to docs/NAME.md. It has one line for each code block of the page, in the page's order,
-# which names the block by its first words. A test in tests/tests/repository/manual.rs fails if a block has none.
+# A script in pages/ has one line for each code block that it covers. The line takes the first unread block of the current
+# page that starts with its words. A test in tests/tests/repository/manual.rs fails if no script takes a block.
 #
+#   page NAME                   turns to docs/NAME.md; a script begins at the page of its own name
 #   follow 'WORDS' [COUNT]      runs the block's commands, or the first COUNT, and compares their output with the page
 #   save 'WORDS' FILE           writes the block to a file, which the script then uses
 #   plan 'WORDS' [FLAG...]      writes the block to compose.yml, and runs 'shoal stack deploy --dry-run'
@@ -34,7 +35,8 @@ REPEAT_SECONDS=${SHOAL_REPEAT_SECONDS:-120}
 page=$repository/docs/${0##*/}.md
 [ "${0##*/}" != readme ] || page=$repository/README.md
 output=$STORY_DIR/output
-blocks_read=0 commands_run=0 next=0 block_commands=() running=()
+commands_run=0 next=0 block_commands=() running=()
+declare -A blocks_read
 
 # The machine whose prompt is '#'. The prompt 'nN#' is machine N, and a script may name others.
 manager=1
@@ -82,14 +84,17 @@ leave_block() {
   [ "$next" = ${#block_commands[@]} ] || { echo "this command was not run: ${block_commands[next]}" && exit 1; }
 }
 
+page() {
+  page=$repository/docs/$1.md
+}
+
 open_block() {
   local assignments
   leave_block
-  assignments=$(python3 "$manual/page.py" block "$page" "$blocks_read")
+  assignments=$(python3 "$manual/page.py" block "$page" "$1" "${blocks_read[$page]:-}")
   eval "$assignments"
-  blocks_read=$((blocks_read + 1))
+  blocks_read[$page]+=" $block_number"
   next=0
-  [[ ${block_commands[0]:-$block_text} = "$1"* ]] || { echo "the next block does not start with '$1': $block_text" && return 1; }
 }
 
 follow() {

@@ -52,12 +52,14 @@ pub fn repository() -> PathBuf {
 
 /// Returns the README and all pages for users.
 pub fn pages() -> Vec<Page> {
-    let entries = fs::read_dir(repository().join("docs")).expect("the repository has a manual");
     let mut paths = vec!["README.md".to_owned()];
-    for entry in entries.flatten() {
-        let name = entry.file_name().to_string_lossy().into_owned();
-        if name.ends_with(".md") && !NOT_FOR_USERS.contains(&name.as_str()) {
-            paths.push(format!("docs/{name}"));
+    for folder in ["docs", "docs/guides"] {
+        let entries = fs::read_dir(repository().join(folder)).expect("the repository has a manual");
+        for entry in entries.flatten() {
+            let name = entry.file_name().to_string_lossy().into_owned();
+            if name.ends_with(".md") && !NOT_FOR_USERS.contains(&name.as_str()) {
+                paths.push(format!("{folder}/{name}"));
+            }
         }
     }
 

@@ -1,4 +1,4 @@
-//! The drill of docs/backups.md, with the commands of that page: nightly backups by restic, the loss of all machines,
+//! A drill with the manual's commands: nightly backups by restic, the loss of all machines,
 //! and the way back. The S3 and SFTP servers run at the switch of the test's own network.
 
 use std::fs;
@@ -65,7 +65,7 @@ fn through_s3(lab: &Lab) -> Result<()> {
         &format!("shoal {uploads} --stop-signal KILL {IMAGE} sleep 3600"),
     )?;
     drill.run(old, "shoal exec uploads touch /data/photo")?;
-    drill.run(old, &commands("Set up nightly backups", 0)?)?;
+    drill.run(old, &commands("guides/backups", "Back up every night", 0)?)?;
     drill.run(old, "shoal service run backup_prune")?;
     ensure!(tasks()? == before, "the backup has restarted the database");
 
@@ -74,11 +74,14 @@ fn through_s3(lab: &Lab) -> Result<()> {
     let lost = Instant::now();
     let new = lab.node(3);
     new.start_and_wait(START_WAIT)?;
-    drill.run(new, &commands("Restore onto empty machines", 0)?)?;
+    drill.run(
+        new,
+        &commands("guides/disaster-recovery", "All machines are lost", 0)?,
+    )?;
     load_images(new)?;
     drill.run(
         new,
-        &commands("Restore onto empty machines", 1)?
+        &commands("guides/disaster-recovery", "All machines are lost", 1)?
             .replace("LOST", "n1 n2")
             .replace("NEW", "n3"),
     )?;
@@ -129,9 +132,9 @@ fn through_sftp(lab: &Lab) -> Result<()> {
     start_application(node)?;
     query(node, "SELECT 1")?;
     // This machine's user has no key for the server, so its restic uses the server's directory.
-    let set_up =
-        commands("Set up nightly backups", 0)?.replace("\nrestic ", "\nrestic -r repository ");
-    let set_up = set_up.replace("shoal stack deploy", &commands("Use SFTP", 0)?);
+    let set_up = commands("guides/backups", "Back up every night", 0)?
+        .replace("\nrestic ", "\nrestic -r repository ");
+    let set_up = set_up.replace("shoal stack deploy", &commands("backups", "Use SFTP", 0)?);
     let output = drill.run(
         node,
         &format!("{set_up}restic -r repository dump --path /db.tar latest /db.tar | tar -t"),
@@ -238,11 +241,11 @@ fn server_address() -> SocketAddr {
 }
 
 /// Returns a block of commands, counted from 0, below a heading of the page.
-fn commands(heading: &str, number: usize) -> Result<String> {
-    let page = fs::read_to_string(repository().join("docs/backups.md"))?;
+fn commands(page: &str, heading: &str, number: usize) -> Result<String> {
+    let page = fs::read_to_string(repository().join(format!("docs/{page}.md")))?;
     let section = page
         .split("\n## ")
-        .find(|section| section.starts_with(heading));
+        .find(|section| section.trim_start_matches("# ").starts_with(heading));
     let block = section.and_then(|section| {
         section
             .split("```sh\n")

@@ -40,6 +40,24 @@ fn databases_works_as_printed() -> Result<()> {
 
 #[test]
 #[ignore = "needs root and the tools that scripts/test manual installs"]
+fn django_works_as_printed() -> Result<()> {
+    follow("django")
+}
+
+#[test]
+#[ignore = "needs root and the tools that scripts/test manual installs"]
+fn dns_works_as_printed() -> Result<()> {
+    follow("dns")
+}
+
+#[test]
+#[ignore = "needs root and the tools that scripts/test manual installs"]
+fn failover_works_as_printed() -> Result<()> {
+    follow("failover")
+}
+
+#[test]
+#[ignore = "needs root and the tools that scripts/test manual installs"]
 fn from_swarm_works_as_printed() -> Result<()> {
     follow("from-swarm")
 }
@@ -76,6 +94,12 @@ fn machines_works_as_printed() -> Result<()> {
 
 #[test]
 #[ignore = "needs root and the tools that scripts/test manual installs"]
+fn maintenance_works_as_printed() -> Result<()> {
+    follow("maintenance")
+}
+
+#[test]
+#[ignore = "needs root and the tools that scripts/test manual installs"]
 fn metrics_works_as_printed() -> Result<()> {
     follow("metrics")
 }
@@ -94,14 +118,14 @@ fn operations_works_as_printed() -> Result<()> {
 
 #[test]
 #[ignore = "needs root and the tools that scripts/test manual installs"]
-fn readme_works_as_printed() -> Result<()> {
-    follow("readme")
+fn php_works_as_printed() -> Result<()> {
+    follow("php")
 }
 
 #[test]
 #[ignore = "needs root and the tools that scripts/test manual installs"]
-fn recipes_works_as_printed() -> Result<()> {
-    follow("recipes")
+fn readme_works_as_printed() -> Result<()> {
+    follow("readme")
 }
 
 #[test]
@@ -132,6 +156,12 @@ fn stacks_works_as_printed() -> Result<()> {
 #[ignore = "needs root and the tools that scripts/test manual installs"]
 fn standby_works_as_printed() -> Result<()> {
     follow("standby")
+}
+
+#[test]
+#[ignore = "needs root and the tools that scripts/test manual installs"]
+fn update_works_as_printed() -> Result<()> {
+    follow("update")
 }
 
 #[test]

@@ -245,7 +245,8 @@ fn pages() -> Vec<(PathBuf, String)> {
         .unwrap()
         .canonicalize()
         .unwrap();
-    let folders = ["docs", "docs/design"].map(|folder| fs::read_dir(root.join(folder)).unwrap());
+    let folders = ["docs", "docs/design", "docs/guides"]
+        .map(|folder| fs::read_dir(root.join(folder)).unwrap());
     let files = folders
         .into_iter()
         .flatten()

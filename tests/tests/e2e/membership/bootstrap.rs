@@ -62,7 +62,7 @@ mod story {
 }
 
 fn follow_the_manual(lab: &Lab) -> Result<()> {
-    let page = Page::read("docs/install.md");
+    let page = Page::read("docs/guides/peers.md");
     let settings = page.blocks.iter().find(|block| block.language == "toml");
     fs::write(
         lab.settings_file(),

@@ -21,6 +21,8 @@ mod output;
 mod overview;
 mod progress;
 mod prompt;
+#[cfg(test)]
+mod reference;
 mod registry;
 mod session;
 mod short_names;

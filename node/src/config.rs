@@ -25,6 +25,8 @@ pub mod file;
 #[cfg(test)]
 mod manual_examples;
 pub mod preflight;
+#[cfg(test)]
+mod reference;
 
 /// Default port for connections between nodes; the same as in Docker Swarm.
 pub const PORT_DEFAULT: u16 = 2377;

@@ -50,6 +50,21 @@ pub fn repository() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
 }
 
+/// Fails unless a file of the repository has this text. With `SHOAL_SNAPSHOTS=write`, writes it first.
+#[track_caller]
+pub fn check_generated(path: &str, text: &str) {
+    let file = repository().join(path);
+    if std::env::var("SHOAL_SNAPSHOTS").is_ok_and(|value| value == "write") {
+        fs::write(&file, text).expect("its directory exists");
+    }
+
+    let want = fs::read_to_string(&file).unwrap_or_default();
+    assert_eq!(
+        text, want,
+        "{path} differs: if that is meant, run the test with SHOAL_SNAPSHOTS=write"
+    );
+}
+
 /// Returns the README and all pages for users.
 pub fn pages() -> Vec<Page> {
     let mut paths = vec!["README.md".to_owned()];

@@ -98,10 +98,9 @@ fn is_lacking(rows: &[Row], group: &str, command: &str, flag: Option<&str>) -> b
 
 /// Returns the help text of one of shoal's commands, if the command exists.
 fn help(group: &str, command: &str) -> Option<String> {
-    fs::read_to_string(root().join(format!(
-        "cli/tests/snapshots/help/shoal-{group}-{command}.txt"
-    )))
-    .ok()
+    let page = fs::read_to_string(root().join(format!("docs/commands/{group}.md"))).ok()?;
+    let (_, section) = page.split_once(&format!("## shoal {group} {command}\n"))?;
+    section.split("```").nth(1).map(str::to_owned)
 }
 
 fn has_flag(help: &str, flag: &str) -> bool {

@@ -67,6 +67,24 @@ fn has_variable(pid: i32, variable: &str) -> bool {
         .any(|entry| entry == variable.as_bytes())
 }
 
+/// Returns the processes that any thread of a process has started.
+pub fn children(pid: i32) -> Vec<i32> {
+    let mut children = Vec::new();
+    for thread in fs::read_dir(format!("/proc/{pid}/task"))
+        .into_iter()
+        .flatten()
+        .flatten()
+    {
+        let listed = fs::read_to_string(thread.path().join("children")).unwrap_or_default();
+        children.extend(
+            listed
+                .split_whitespace()
+                .filter_map(|child| child.parse::<i32>().ok()),
+        );
+    }
+    children
+}
+
 /// Returns the path of a process's network namespace.
 pub fn network(pid: i32) -> PathBuf {
     PathBuf::from(format!("/proc/{pid}/ns/net"))

@@ -15,6 +15,7 @@ use shoal_tests::http;
 use shoal_tests::lab::{Guard, IMAGE, Lab, LabConfig, Node};
 use shoal_tests::wait::wait_until;
 
+use super::orchestrators::Heartbeat;
 use super::swarm::Swarm;
 use super::{LabArgs, Printer, load_average};
 
@@ -107,7 +108,7 @@ pub(crate) fn compare(
 ) -> Result<()> {
     let mut peer = Took::new();
     if swarms > 0 {
-        let swarm = Swarm::create(&args.swarm_dir(), MANAGERS)?;
+        let swarm = Swarm::create(&args.swarm_dir(), MANAGERS, Heartbeat::Default)?;
         peer = rounds("swarm", &swarm, loss, swarms)?;
     }
     for (kind, values) in &peer {

@@ -194,8 +194,8 @@ pub(crate) fn cpu_seconds(lab: &Lab) -> Result<f64> {
     lab.nodes().map(|node| Ok(usage(node)?.cpu_s)).sum()
 }
 
-fn usage(node: Node<'_>) -> Result<Usage> {
-    let pid = node.daemon().context("a daemon ended")?;
+/// Returns the CPU time of a process in seconds.
+pub(crate) fn cpu_of_process(pid: i32) -> Result<f64> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
     // The program's name may contain spaces and parentheses, so the fields are counted from the last parenthesis.
     let fields: Vec<&str> = stat
@@ -210,7 +210,11 @@ fn usage(node: Node<'_>) -> Result<Usage> {
             .and_then(|field| field.parse::<f64>().ok())
             .unwrap_or_default()
     };
-    let cpu_s = (ticks(11) + ticks(12)) / TICKS_PER_SECOND;
+    Ok((ticks(11) + ticks(12)) / TICKS_PER_SECOND)
+}
+
+fn usage(node: Node<'_>) -> Result<Usage> {
+    let cpu_s = cpu_of_process(node.daemon().context("a daemon ended")?)?;
     let devices = http::in_namespace(node.namespace().as_deref(), || {
         fs::read_to_string("/proc/thread-self/net/dev").context("read traffic")
     })?;
@@ -234,9 +238,12 @@ fn rss_of(node: Node<'_>) -> Result<f64> {
     memory_of(node, "VmRSS:")
 }
 
-/// Reads a line of a daemon's `/proc/PID/status`, in MB.
 fn memory_of(node: Node<'_>, key: &str) -> Result<f64> {
-    let pid = node.daemon().context("a daemon ended")?;
+    memory_of_process(node.daemon().context("a daemon ended")?, key)
+}
+
+/// Reads a line of `/proc/PID/status`, in MB.
+pub(crate) fn memory_of_process(pid: i32, key: &str) -> Result<f64> {
     let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
     let line = status
         .lines()

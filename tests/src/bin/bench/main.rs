@@ -29,6 +29,8 @@ mod ingress;
 mod links;
 mod load;
 mod networks;
+mod nomad;
+mod orchestrators;
 mod placement;
 mod profile;
 mod pull;
@@ -93,7 +95,7 @@ struct Args {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Name {
-    /// Measure for an hour, beside the peers and the last release, and write the tables of the documentation
+    /// Measure for two hours, beside the peers, and write the tables of the documentation
     Report,
     /// Placements per second of the scheduler alone, on 1,000 nodes
     Placement,
@@ -129,6 +131,8 @@ enum Name {
     VolumeMove,
     /// Cost of `shoal top` and of the web page for a daemon in a cluster of 20 nodes with 200 tasks
     Watch,
+    /// Idle cost, and failover after a loss of power, compared with Docker Swarm and Nomad
+    Orchestrators,
     /// Time until all tasks of a killed node are replaced and answer
     FailoverCrash,
     /// The same for a node that is disconnected and then killed
@@ -329,6 +333,9 @@ fn run(args: &Args) -> Result<()> {
             Name::Pull => pull::pull(&printer, &lab)?,
             Name::VolumeMove => volume_move::volume_move(&printer, &lab)?,
             Name::Watch => watch::watch(&printer, &lab, args.pictures.as_deref())?,
+            Name::Orchestrators => {
+                orchestrators::compare(&printer, &lab, args.rounds, &args.selection)?
+            }
             Name::FailoverCrash => failover(Loss::Crash)?,
             Name::FailoverCutKill => failover(Loss::CutThenKill)?,
             Name::FailoverCut => failover(Loss::Cut)?,

@@ -13,6 +13,7 @@ use shoal_tests::load::Load;
 use shoal_tests::shoal::text;
 
 use super::failover::{PORT, REPLICAS, serve};
+use super::orchestrators::Heartbeat;
 use super::swarm::api::{API_WAIT, call};
 use super::swarm::{SERVICE, Swarm};
 use super::{LabArgs, Printer, five_nodes, load_average};
@@ -130,7 +131,7 @@ fn compare(
     };
     let mut peers = Vec::new();
     if swarms > 0 {
-        let swarm = Swarm::create(&args.swarm_dir(), 5)?;
+        let swarm = Swarm::create(&args.swarm_dir(), 5, Heartbeat::Default)?;
         peers = rounds("swarm", swarms, &swarm.socket(1))?;
     }
     printer.spread(&format!("swarm-{name}"), &peers, "s", &[]);

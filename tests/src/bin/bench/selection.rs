@@ -5,7 +5,7 @@ use std::num::NonZeroUsize;
 use regex::Regex;
 
 #[derive(Debug, clap::Args)]
-#[command(next_help_heading = "Options of 'ingress', 'https' and 'networks'")]
+#[command(next_help_heading = "Options of 'ingress', 'https', 'networks' and 'orchestrators'")]
 pub(crate) struct Selection {
     /// Only the ways whose names match, such as 'vxlan|swarm$'
     #[arg(long, value_name = "REGEX")]

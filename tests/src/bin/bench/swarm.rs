@@ -1,5 +1,4 @@
-//! A real Docker Swarm on this machine for comparison with shoal: three managers and optional workers, with default
-//! settings.
+//! A real Docker Swarm on this machine for comparison with shoal: three managers and optional workers.
 //!
 //! Swarm's published ports need the kernel module ip_vs, which may be missing. So requests go directly to the address
 //! of each task, from the network namespace of its host.
@@ -20,6 +19,7 @@ use shoal_tests::shoal::text;
 use shoal_tests::wait::{wait_for, wait_until};
 
 use super::failover::{Cluster, Loss, REPLICAS};
+use super::orchestrators::{Heartbeat, Orchestrator};
 use api::{API_WAIT, call};
 
 pub(crate) mod api;
@@ -59,20 +59,26 @@ struct Task {
 impl Swarm {
     /// Starts the hosts, joins them into a swarm and starts the service. Removes hosts that an earlier run left in
     /// `dir`.
-    pub(crate) fn create(dir: &Path, count: usize) -> Result<Self> {
+    pub(crate) fn create(dir: &Path, count: usize, heartbeat: Heartbeat) -> Result<Self> {
         let mut swarm = Self {
             hosts: Hosts::create(dir, count)?,
             count,
             ids: Vec::new(),
         };
-        swarm.form()?;
+        swarm.form(heartbeat)?;
         swarm.serve()?;
         Ok(swarm)
     }
 
-    fn form(&mut self) -> Result<()> {
+    fn form(&mut self, heartbeat: Heartbeat) -> Result<()> {
         let own = |index: usize| json!({"ListenAddr": "0.0.0.0:2377", "AdvertiseAddr": SWARM.address(index).to_string()});
-        call(&self.socket(1), "POST", "/swarm/init", &own(1), JOIN_WAIT)?;
+        let mut init = own(1);
+        if heartbeat == Heartbeat::Short {
+            init["Spec"] =
+                json!({"Dispatcher": {"HeartbeatPeriod": Duration::from_secs(1).as_nanos()}});
+        }
+        call(&self.socket(1), "POST", "/swarm/init", &init, JOIN_WAIT)?;
+
         let tokens = call(&self.socket(1), "GET", "/swarm", &Value::Null, API_WAIT)?;
         for index in 2..=self.count {
             let role = if index <= MANAGERS {
@@ -299,5 +305,28 @@ impl Cluster for Swarm {
         self.settle()?;
         self.clear()?;
         self.serve()
+    }
+}
+
+impl Orchestrator for Swarm {
+    fn leader(&self) -> Result<usize> {
+        self.holder()
+    }
+
+    fn daemons(&self, node: usize) -> Vec<i32> {
+        let mut daemons = BTreeSet::new();
+        let mut pending = engine::processes_of(&self.hosts.directory(node));
+        while let Some(pid) = pending.pop_first() {
+            pending.extend(process::children(pid));
+            let program = PathBuf::from_iter(process::arguments(pid).first());
+            if program.ends_with("dockerd") || program.ends_with("containerd") {
+                daemons.insert(pid);
+            }
+        }
+        Vec::from_iter(daemons)
+    }
+
+    fn power_off(&self, node: usize) -> Result<f64> {
+        self.lose(Loss::CutThenKill, node)
     }
 }

@@ -1,6 +1,6 @@
 //! A simulated cluster: nodes join through a seed, any node answers a query, and the tasks of a killed one move. The
 //! decisions are those of the daemon; network, disks, clocks and containers are simulated, so it takes no root and
-//! hardly any time. `scripts/demo` shows this on a machine that cannot run containers.
+//! hardly any time. `scripts/demo` shows this first.
 //!
 //! Run with `cargo run --example three_nodes`.
 

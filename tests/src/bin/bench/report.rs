@@ -1,9 +1,9 @@
 //! `scripts/bench report`: measures a fixed plan, and writes the tables of docs/benchmarks.md and the README.
 //!
-//! Each benchmark runs in a process of its own, with `SHOAL_BIN_DIR` at this version's programs or at the baseline's.
+//! Each benchmark runs in a process of its own.
 
 use std::fs::{self, File};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 use std::time::Instant;
 
@@ -32,9 +32,6 @@ const TEMPLATES: &str = "tests/src/bin/bench/report";
 #[group(id = "report")]
 #[command(next_help_heading = "Options of 'report'")]
 pub(crate) struct Options {
-    /// Directory with shoal and shoald of the version to compare with (scripts/bench builds the last release)
-    #[arg(long, env = "SHOAL_BASELINE_DIR", value_name = "DIRECTORY")]
-    baseline: Option<PathBuf>,
     /// Measure only these steps, even if they have results, and write no page
     #[arg(long, value_delimiter = ',', value_parser = step_names())]
     step: Vec<String>,
@@ -49,12 +46,8 @@ fn step_names() -> PossibleValuesParser {
 
 pub(crate) fn report(lab: &LabArgs, options: &Options) -> Result<()> {
     let current = bin_dir()?;
-    let baseline = options
-        .baseline
-        .as_deref()
-        .context("there is no version to compare with: set --baseline")?;
     machine::check_tools()?;
-    let results = Results::open(machine::facts(&current, baseline)?)?;
+    let results = Results::open(machine::facts(&current)?)?;
     eprintln!("results are in {}", results.dir.display());
 
     let mut steps: Vec<&Step> = PLAN.iter().collect();
@@ -69,7 +62,6 @@ pub(crate) fn report(lab: &LabArgs, options: &Options) -> Result<()> {
         let run = Run {
             lab,
             current: &current,
-            baseline,
             results: &results,
         };
         run.measure_all(&steps)?;
@@ -84,7 +76,6 @@ pub(crate) fn report(lab: &LabArgs, options: &Options) -> Result<()> {
 struct Run<'a> {
     lab: &'a LabArgs,
     current: &'a Path,
-    baseline: &'a Path,
     results: &'a Results,
 }
 
@@ -114,18 +105,10 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Measures both versions directly after each other, as the machine's speed drifts. Keeps both or neither.
     fn measure(&self, step: &Step) -> Result<()> {
         self.results.forget(step)?;
 
-        let mut figures = self.bench(self.current, step.arguments, step.name)?;
-        if let Some(arguments) = step.baseline {
-            let label = format!("{}-baseline", step.name);
-            let old = self
-                .bench(self.baseline, arguments, &label)
-                .context("with the baseline")?;
-            figures.extend(old.into_iter().map(Figure::into_baseline));
-        }
+        let figures = self.bench(step)?;
         self.results.store(step, &figures)?;
 
         for Figure {
@@ -140,19 +123,19 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Runs one benchmark. Its output stays in files called `label`.
-    fn bench(&self, programs: &Path, arguments: &str, label: &str) -> Result<Vec<Figure>> {
+    /// Runs one benchmark. Its output stays in files with the name of the step.
+    fn bench(&self, step: &Step) -> Result<Vec<Figure>> {
         // The step before may have died without removing its cluster.
         let removed = self.command()?.arg("--down").status()?;
         ensure!(removed.success(), "failed to remove an earlier cluster");
         machine::wait_quiet()?;
 
-        let output = self.results.dir.join(format!("{label}.out"));
+        let output = self.results.dir.join(format!("{}.out", step.name));
         let log = output.with_extension("log");
         let status = self
             .command()?
-            .args(arguments.split(' '))
-            .env("SHOAL_BIN_DIR", programs)
+            .args(step.arguments.split(' '))
+            .env("SHOAL_BIN_DIR", self.current)
             .stdout(File::create(&output)?)
             .stderr(File::create(&log)?)
             .status()?;

@@ -30,6 +30,7 @@ const TOOLS: &[(&str, &str)] = &[
     ("mkfs.xfs", "xfsprogs"),
     ("nft", "nftables"),
     ("nginx", "nginx"),
+    ("nomad", "none, but conda-forge has one"),
     ("nsenter", "util-linux"),
     ("setpriv", "util-linux"),
     ("traefik", "none, see traefik.io"),
@@ -39,11 +40,12 @@ const TOOLS: &[(&str, &str)] = &[
 ];
 
 /// The programs that shoal is compared with, each with the argument that prints its version.
-const PEERS: [(&str, &str); 6] = [
+const PEERS: [(&str, &str); 7] = [
     ("caddy", "version"),
     ("dockerd", "--version"),
     ("haproxy", "-v"),
     ("nginx", "-v"),
+    ("nomad", "version"),
     ("traefik", "version"),
     ("wireguard-go", "--version"),
 ];
@@ -103,12 +105,10 @@ pub(super) fn wait_quiet() -> Result<()> {
 }
 
 /// Returns what has to be the same for all figures of a report.
-pub(super) fn facts(current: &Path, baseline: &Path) -> Result<Facts> {
+pub(super) fn facts(current: &Path) -> Result<Facts> {
     let mut facts = Facts::from([
         ("version", shoal_version(current)?),
         ("digest", digest(current)?),
-        ("baseline", shoal_version(baseline)?),
-        ("baseline-digest", digest(baseline)?),
         ("processor", processor()?),
         ("cores", std::thread::available_parallelism()?.to_string()),
         ("kernel", sysctl("kernel/osrelease")?),

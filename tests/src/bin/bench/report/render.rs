@@ -1,7 +1,7 @@
 //! Fills templates with figures, and puts the tables into pages. Pure.
 //!
 //! A template has blocks between `<!-- bench NAME -->` and `<!-- /bench -->`, and its page has the same markers. Figures
-//! have the names that the benchmarks print, those of the baseline after `old:`.
+//! have the names that the benchmarks print.
 //!
 //! | placeholder | shows |
 //! | --- | --- |
@@ -10,8 +10,6 @@
 //! | `{count A}` | the number of its measurements |
 //! | `{sum A B …}` | the sum |
 //! | `{ratio A B}` | A divided by B |
-//! | `{target A B 0.5}` | three cells: the ratio that is needed, the one that was measured, and whether that is enough |
-//! | `{limit A B 1.1}` | the same for a ratio that must not be exceeded |
 //! | `{fact NAME}` | a fact about the programs or the machine |
 
 use std::collections::BTreeMap;
@@ -31,13 +29,6 @@ pub(super) struct Figure {
     pub(super) value: f64,
     pub(super) unit: String,
     pub(super) n: usize,
-}
-
-impl Figure {
-    pub(super) fn into_baseline(mut self) -> Self {
-        self.name.insert_str(0, "old:");
-        self
-    }
 }
 
 /// All that a template can name.
@@ -81,16 +72,6 @@ impl Values {
                 Ok(number(sum))
             }
             ["ratio", ours, theirs] => Ok(format!("{:.2}", self.ratio(ours, theirs)?)),
-            ["target", ours, theirs, needed] => {
-                let ratio = self.ratio(ours, theirs)?;
-                let verdict = verdict(ratio >= needed.parse::<f64>()?);
-                Ok(format!("≥ {needed} | {ratio:.3} | {verdict}"))
-            }
-            ["limit", ours, theirs, allowed] => {
-                let ratio = self.ratio(ours, theirs)?;
-                let verdict = verdict(ratio <= allowed.parse::<f64>()?);
-                Ok(format!("≤ {allowed} | {ratio:.3} | {verdict}"))
-            }
             ["fact", name] => match self.facts.get(name) {
                 Some(fact) => Ok(fact.clone()),
                 None => bail!("there is no fact {name}"),
@@ -108,14 +89,6 @@ impl Values {
     fn figure(&self, name: &str) -> Result<&Figure> {
         let found = self.figures.iter().find(|figure| figure.name == name);
         found.with_context(|| format!("no step has measured {name}"))
-    }
-}
-
-fn verdict(is_reached: bool) -> &'static str {
-    if is_reached {
-        "reached"
-    } else {
-        "**not reached**"
     }
 }
 
@@ -182,15 +155,11 @@ mod tests {
     #[test]
     fn placeholders_are_filled() {
         for (template, want) in [
-            ("| {a} | {old:a} |", "| 2 | 4 |"),
+            ("| {a} | {peer} |", "| 2 | 4 |"),
             ("{range a} s", "2 (0.50–12.3) s"),
             ("{count a}", "4,001"),
-            ("{sum a zero old:a}", "6"),
-            ("{ratio a old:a}", "0.50"),
-            ("{target a old:a 0.5}", "≥ 0.5 | 0.500 | reached"),
-            ("{target a old:a 0.95}", "≥ 0.95 | 0.500 | **not reached**"),
-            ("{limit a old:a 0.5}", "≤ 0.5 | 0.500 | reached"),
-            ("{limit old:a a 1.1}", "≤ 1.1 | 2.000 | **not reached**"),
+            ("{sum a zero peer}", "6"),
+            ("{ratio a peer}", "0.50"),
             ("{fact version}", "1.2.3"),
         ] {
             assert_eq!(values().fill(template).unwrap(), want);
@@ -263,7 +232,7 @@ mod tests {
                 figure("a", 2.0),
                 figure("a-min", 0.5),
                 figure("a-max", 12.34),
-                figure("a", 4.0).into_baseline(),
+                figure("peer", 4.0),
                 figure("zero", 0.0),
             ],
         }

@@ -23,7 +23,6 @@ pub(super) struct Results {
 #[derive(Serialize, Deserialize)]
 struct Record {
     arguments: String,
-    baseline: Option<String>,
     figures: Vec<Figure>,
 }
 
@@ -46,16 +45,13 @@ impl Results {
     /// Returns the figures of a step. Fails unless it was measured as the plan now says.
     pub(super) fn load(&self, step: &Step) -> Result<Vec<Figure>> {
         let record: Record = serde_json::from_slice(&fs::read(self.path(step))?)?;
-        let is_as_planned =
-            record.arguments == step.arguments && record.baseline.as_deref() == step.baseline;
-        ensure!(is_as_planned, "the plan has changed");
+        ensure!(record.arguments == step.arguments, "the plan has changed");
         Ok(record.figures)
     }
 
     pub(super) fn store(&self, step: &Step, figures: &[Figure]) -> Result<()> {
         let record = Record {
             arguments: step.arguments.to_owned(),
-            baseline: step.baseline.map(str::to_owned),
             figures: figures.to_vec(),
         };
         fs::write(self.path(step), serde_json::to_vec_pretty(&record)?)?;

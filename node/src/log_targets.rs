@@ -1,5 +1,7 @@
 //! Translates a log filter that uses other tools' names for levels, or the module paths of an earlier release.
 
+use shoal_api::server::audit;
+
 /// Modules that log and have moved since 0.2.0. Each line has a path in a release, and the current one.
 const MOVED_SINCE_0_2: &str = include_str!("log_targets/moved.txt");
 
@@ -42,6 +44,21 @@ const MOVED_SINCE_0_1: [(&str, &[&str]); 9] = [
 /// name stands for all its packages.
 pub fn translate(filter: &str) -> String {
     follow_moves(&from_0_1(filter), MOVED_SINCE_0_2)
+}
+
+/// Keeps the audit log in a translated filter whose general level is `warn` or `error`, unless that selects it by name.
+pub fn keep_audit(filter: &str) -> String {
+    let mut targets = filter.split(',').map(|directive| split_target(directive).0);
+    let is_named = targets
+        .clone()
+        .any(|target| !target.is_empty() && audit::TARGET.starts_with(target));
+    let is_quiet = targets.any(|word| matches!(&*word.to_ascii_lowercase(), "warn" | "error"));
+
+    if is_quiet && !is_named {
+        format!("{filter},{}=info", audit::TARGET)
+    } else {
+        filter.to_owned()
+    }
 }
 
 /// Adds a directive for each moved module that the filter selects by its former path.
@@ -219,6 +236,17 @@ mod tests {
             ),
         ] {
             assert_eq!(from_0_1(filter), want, "{filter}");
+        }
+    }
+
+    #[test]
+    fn a_quiet_level_keeps_the_audit_log() {
+        assert_eq!(
+            keep_audit("warn"),
+            "warn,shoal_api::server::middleware=info"
+        );
+        for filter in ["debug", "off", "error,shoal_api=off"] {
+            assert_eq!(keep_audit(filter), filter);
         }
     }
 }

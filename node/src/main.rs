@@ -306,7 +306,7 @@ fn log_filter(config: &Config) -> anyhow::Result<EnvFilter> {
         directives.push_str("info");
     }
 
-    let filter = EnvFilter::try_new(directives)
+    let filter = EnvFilter::try_new(log_targets::keep_audit(&directives))
         .map_err(|error| anyhow::anyhow!("--log-level {}: {error}", config.log_level))?;
     // This module logs whole messages, including WireGuard's private key.
     let filter = filter.add_directive("netlink_proto::codecs=off".parse()?);

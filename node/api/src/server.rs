@@ -1,7 +1,7 @@
 //! The HTTP server, and what all handlers share: middleware, query parsing, connection hijacking and forwarding.
 
 pub(crate) mod api_version;
-mod audit;
+pub mod audit;
 pub(crate) mod caller;
 pub(crate) mod fan_out;
 pub mod filters;

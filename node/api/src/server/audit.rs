@@ -21,7 +21,7 @@ use super::{read_only, session};
 use crate::Api;
 
 /// The log target that released versions have used, and that filters may name.
-const TARGET: &str = "shoal_api::server::middleware";
+pub const TARGET: &str = "shoal_api::server::middleware";
 /// Limits on the search for an object's name. Beyond them, a line has only the path.
 const BODY_BYTES_MAX: usize = 2 << 20;
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);

@@ -61,6 +61,10 @@ pub(crate) async fn run(client: &Client, args: JoinTokenArgs) -> Result<(), CliE
     let swarm: Swarm = client.get("/swarm").await?;
     let tokens = swarm.join_tokens.unwrap_or_default();
     let token = args.role.token(&tokens);
+    if token.is_empty() {
+        let text = "the daemon has withheld the join token; use a socket or an ssh key that is not read-only";
+        return Err(CliError::Failed(text.to_owned()));
+    }
     if args.quiet {
         return print(&format!("{token}\n"));
     }

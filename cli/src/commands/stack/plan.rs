@@ -18,6 +18,7 @@ mod checks;
 pub(super) mod deployment;
 pub(super) mod diff;
 mod error;
+mod exposed_secrets;
 mod guard;
 pub(super) mod handover;
 #[cfg(test)]

@@ -14,8 +14,8 @@ use shoal_protocol::{TaskState, labels};
 use super::diff::Change;
 use super::error::PlanError;
 use super::{
-    Action, Plan, RecordChange, Removal, ServiceStep, checks, diff, guard, handover,
-    old_migrations, routes, versions, volumes,
+    Action, Plan, RecordChange, Removal, ServiceStep, checks, diff, exposed_secrets, guard,
+    handover, old_migrations, routes, versions, volumes,
 };
 use crate::commands::service::split_volume_warnings;
 use crate::commands::stack::belongs;
@@ -63,6 +63,8 @@ pub(crate) fn plan(
         }
     }
     plan.warnings.extend(binds.remarks.warnings);
+    plan.warnings
+        .extend(exposed_secrets::warnings(&stack, cluster));
 
     plan_networks(&stack, cluster, &mut plan);
     let chosen = versions::choose(&stack, cluster, &mut plan);

@@ -1,0 +1,102 @@
+//! Warns if the value of a secret that sets a variable is also in a plain variable, where any reader of specs finds it.
+
+use std::collections::BTreeMap;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use shoal_compose::Stack;
+use shoal_protocol::spec::{ServiceSpec, secret_variables};
+
+use crate::commands::stack::cluster::Cluster;
+
+/// Shorter values occur in other variables by chance.
+const VALUE_BYTES_MIN: usize = 6;
+
+pub(super) fn warnings(stack: &Stack, cluster: &Cluster) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for (secret, value) in values(stack) {
+        for service in &stack.services {
+            let name = &service.spec.name;
+            if let Some(variable) = variable_with(&service.spec, &value) {
+                warnings.push(format!(
+                    "service {name}: variable {variable} contains the value of secret {secret}, so readers of the spec see it; \
+                     make that variable a secret too"
+                ));
+            } else if let Some(variable) = cluster
+                .spec(name)
+                .and_then(|old| variable_with(old, &value))
+            {
+                warnings.push(format!(
+                    "service {name}: the value of secret {secret} was in variable {variable}, and stays readable in earlier \
+                     revisions; change the value"
+                ));
+            }
+        }
+    }
+    warnings
+}
+
+/// Returns the values of the stack's secrets that set variables, by their names.
+fn values(stack: &Stack) -> BTreeMap<&str, String> {
+    let files = stack
+        .services
+        .iter()
+        .flat_map(|service| service.spec.task_template.container_spec.files());
+    files
+        .filter(|file| {
+            file.path()
+                .is_some_and(|path| secret_variables::name_at(&path).is_some())
+        })
+        .filter_map(|file| Some((file.name, value_of(stack, file.name)?)))
+        .filter(|(_, value)| value.len() >= VALUE_BYTES_MIN)
+        .collect()
+}
+
+fn value_of(stack: &Stack, name: &str) -> Option<String> {
+    let secret = stack.secrets.iter().find(|secret| secret.name == name)?;
+    let data = STANDARD.decode(secret.data.as_ref()?).ok()?;
+    Some(str::from_utf8(&data).ok()?.trim_end().to_owned())
+}
+
+fn variable_with<'a>(spec: &'a ServiceSpec, secret: &str) -> Option<&'a str> {
+    let variables = &spec.task_template.container_spec.env;
+    let mut pairs = variables
+        .iter()
+        .filter_map(|variable| variable.split_once('='));
+    pairs
+        .find(|(_, value)| value.contains(secret))
+        .map(|(name, _)| name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::commands::stack::testing::Fixture;
+
+    #[test]
+    fn a_value_in_a_present_or_former_variable_is_reported_but_not_shown() {
+        for (before, now, want) in [
+            ("A=1", "KEY=private", None),
+            ("KEY=former", "KEY=private", None),
+            ("KEY=private", "KEY=private", Some("earlier revisions")),
+            ("A=1", "URL=u:private@db", Some("variable URL contains")),
+        ] {
+            let mut project = Fixture::upgraded();
+            project.write("key", "private\n");
+            project.deploy(&format!(
+                "services: {{a: {{image: i, environment: ['{before}']}}}}"
+            ));
+            let stack = project.load(&format!(
+                "services: {{a: {{image: i, environment: ['{now}'], secrets: [{{source: k, target: /run/shoal-env/KEY}}]}}}}\n\
+                 secrets: {{k: {{file: key}}}}"
+            ));
+
+            let text = warnings(&stack, &project.cluster).concat();
+            assert_eq!(text.is_empty(), want.is_none(), "{before}, {now}: {text}");
+            assert!(
+                text.contains(want.unwrap_or_default()) && !text.contains("private"),
+                "{text}"
+            );
+        }
+    }
+}

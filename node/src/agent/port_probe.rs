@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use shoal_control::task::readiness::PortState;
 use shoal_network::overlay::RESOLVER;
+use shoal_network::overlay::listeners::listeners_of;
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
@@ -30,6 +31,12 @@ pub(super) async fn run(address: SocketAddr, pid: u32) -> PortState {
 
 /// Returns where the container with the process `pid` listens; `None` if its tables cannot be read.
 pub(super) async fn scan(pid: u32) -> Option<Vec<SocketAddr>> {
+    if let Ok(Ok(mut found)) = tokio::task::spawn_blocking(move || listeners_of(pid)).await {
+        found.retain(|address| address.ip() != RESOLVER);
+        return Some(found);
+    }
+
+    // The kernel may lack the module tcp_diag.
     let tables = read_socket_tables(pid).await;
     // A table without sockets still has its heading.
     (!tables.is_empty()).then(|| listeners(&tables))

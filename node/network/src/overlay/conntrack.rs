@@ -16,6 +16,7 @@ use rustix::net::{
     AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, recv, sendto, socket_with,
 };
 
+use super::dump::{self, REQUEST_DUMP, error_of};
 use super::nftables::mark;
 use crate::kernel::parse_address;
 
@@ -50,22 +51,14 @@ const LAST_ACK: u8 = 6;
 /// The sysctl that lets conntrack pick up TCP connections in mid-stream.
 const TCP_LOOSE: &str = "/proc/sys/net/netfilter/nf_conntrack_tcp_loose";
 
-/// Flags for an acknowledged request and for a dump, and the message types that end a reply. Source: `linux/netlink.h`.
+/// Flags for an acknowledged request. Source: `linux/netlink.h`.
 const REQUEST_ACK: u16 = 0x0005;
-const REQUEST_DUMP: u16 = 0x0301;
-const NLMSG_ERROR: u16 = 2;
-const NLMSG_DONE: u16 = 3;
 
 /// Size of the request in bytes.
 const LENGTH: u16 = 36;
 
-/// Size in bytes of the netlink header, without and with the netfilter header.
-const HEADER: usize = 16;
-const HEADERS: usize = 20;
-
-/// Size of the buffer for a dump in bytes. The kernel fills it with whole messages. Source: Linux,
-/// `Documentation/userspace-api/netlink/intro.rst`.
-const LIST_BYTES: usize = 1 << 15;
+/// Size in bytes of the netfilter header.
+const NETFILTER_HEADER: usize = 4;
 
 /// IP protocol number of TCP.
 const TCP: u8 = 6;
@@ -176,28 +169,9 @@ impl Dump {
 
     /// Calls `each` with the attributes of each entry.
     fn read(self, mut each: impl FnMut(&[u8])) -> io::Result<()> {
-        let mut buffer = vec![0; LIST_BYTES];
-        loop {
-            let (length, _) = recv(&self.0, &mut buffer, RecvFlags::empty())?;
-
-            let mut rest = &buffer[..length];
-            while let Some(size) = rest.first_chunk() {
-                let size = u32::from_ne_bytes(*size) as usize;
-                let Some(message) = rest.get(..size.max(HEADER)) else {
-                    break;
-                };
-
-                match u16::from_ne_bytes([message[4], message[5]]) {
-                    NLMSG_DONE => return Ok(()),
-                    NLMSG_ERROR => {
-                        let code = error_of(message).unwrap_or(-libc::EPROTO);
-                        return Err(io::Error::from_raw_os_error(-code));
-                    }
-                    _ => each(message.get(HEADERS..).unwrap_or_default()),
-                }
-                rest = rest.get(size.next_multiple_of(4)..).unwrap_or_default();
-            }
-        }
+        dump::read(&self.0, |payload| {
+            each(payload.get(NETFILTER_HEADER..).unwrap_or_default())
+        })
     }
 }
 
@@ -229,14 +203,6 @@ fn request(marks: MarkFilter, kind: u16, flags: u16) -> Vec<u8> {
         bytes.extend(value.to_be_bytes());
     }
     bytes
-}
-
-/// Returns the error code of an acknowledgement.
-fn error_of(message: &[u8]) -> Option<i32> {
-    message
-        .get(HEADER..)?
-        .first_chunk()
-        .map(|code| i32::from_ne_bytes(*code))
 }
 
 fn mark_of(attributes: &[u8]) -> Option<u32> {

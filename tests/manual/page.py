@@ -17,7 +17,7 @@ VARYING = {
     "ID": r"\b([0-9a-z]{25}|[0-9a-f]{8,64})\b|^[0-9a-z]{12}(?= )",
     "SIZE": r"\b[\d.]+ ?([kMG]?B|KiB)\b",
     "DURATION": r"\b(\d+m)?[\d.]+ ?(ms|s|m)\b",
-    "AGE": r"(\d+|Less than a|About an?) (second|minute|hour)s?",
+    "AGE": r"(\d+|[Ll]ess than a|[Aa]bout an?) (second|minute|hour)s?",
     "VERSION": r"(?<=[ _])0\.\d+\.\d+(-dev)?\b",
     "ARCHITECTURE": r"x86_64|aarch64",
     "NODE": r"\bn[1-9]\b",

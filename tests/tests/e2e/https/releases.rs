@@ -234,6 +234,8 @@ fn a_browser_misses_no_asset_during_an_update() -> Result<()> {
         project.deploy(1, "")?.success()?;
         let profile = tempfile::tempdir()?;
         let browser = Browser::start(lab.node(1).namespace().as_deref(), profile.path())?;
+        // Its first page can take longer than the new version needs to take over.
+        browser.open(&format!("http://{HOST}/"))?;
 
         project.edit(2, "")?;
         let mut pages = [0, 0];

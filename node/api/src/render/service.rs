@@ -35,11 +35,9 @@ pub(crate) fn service(view: &ServiceView, extras: Extras) -> Service {
         .as_deref()
         .and_then(|spec| ServiceSpec::read(spec).ok());
 
-    // The state of an earlier spec's update does not apply to the current spec.
-    let progress = object.progress_of_update(view.progress.as_ref());
     let update_status = match &view.unreadable {
         Some(reason) => Some(unreadable(reason)),
-        None => progress.map(update_status),
+        None => shown_progress(view).map(update_status),
     };
 
     Service {
@@ -132,6 +130,16 @@ fn endpoint(view: &ServiceView) -> Endpoint {
         ports: view.object.ports.clone(),
         virtual_ips: view.addresses.clone(),
     }
+}
+
+/// Returns the progress of the current spec's update. A failed update stays visible until its rollback has progress of its
+/// own, or a client would take the restored version for a success.
+fn shown_progress(view: &ServiceView) -> Option<&Progress> {
+    let stored = view.progress.as_ref()?;
+    if view.object.rolled_back && stored.state == UpdateState::RollbackStarted {
+        return Some(stored);
+    }
+    view.object.progress_of_update(Some(stored))
 }
 
 fn update_status(progress: &Progress) -> UpdateStatus {

@@ -186,6 +186,40 @@ async fn a_job_reports_its_iteration_and_completions() {
 }
 
 #[tokio::test]
+async fn a_failed_update_stays_visible_when_its_rollback_is_written() {
+    let fake = FakeBackend::new();
+    {
+        let mut store = fake.store.lock();
+        service(&mut store, WEB, SPEC, 2);
+        let failed = Progress {
+            index: 2,
+            state: UpdateState::RollbackStarted,
+            started: WallTime(5),
+            completed: None,
+            message: "task failed".to_owned(),
+        };
+        put(
+            &mut store,
+            Key::Progress(WEB),
+            &value::Value::Progress(failed),
+        );
+
+        let mut restored = store.service(WEB).unwrap().clone();
+        restored.index = 3;
+        restored.rolled_back = true;
+        put(
+            &mut store,
+            Key::Service(WEB),
+            &value::Value::Service(restored),
+        );
+    }
+
+    let found = Server::start(fake).get("/services/web").await;
+    assert_eq!(found["Version"]["Index"], 3);
+    assert_eq!(found["UpdateStatus"]["State"], "rollback_started");
+}
+
+#[tokio::test]
 async fn the_status_of_an_update_is_that_of_the_present_spec() {
     let fake = FakeBackend::new();
     {

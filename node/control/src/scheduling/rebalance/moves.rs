@@ -12,7 +12,8 @@ use shoal_protocol::spec::data_class::Event;
 use shoal_protocol::spec::mount::MountKind;
 use shoal_protocol::spec::node_loss::NODE;
 use shoal_protocol::spec::{
-    Availability, GenericResources, ModeKind, Mount, RestartCondition, ServiceSpec,
+    Availability, GenericResources, ModeKind, Mount, NodeNetwork, PublishMode, RestartCondition,
+    ServiceSpec,
 };
 use shoal_protocol::value::{ServiceObject, SlotTask, TaskMove, UpdateState};
 use shoal_protocol::{NodeId, ServiceId, TaskState};
@@ -35,6 +36,8 @@ pub(super) enum Immovable {
         "its tasks have data on their nodes; run 'shoal service move' to move tasks with their volumes"
     )]
     Stateful,
+    #[error("clients reach its only task at the address of its node")]
+    ReachedAtNode,
     #[error("the label {NODE} pins it to one node; remove that label first")]
     RequestedNode,
     #[error("its update is not complete")]
@@ -85,6 +88,9 @@ fn movable_replicas<'a>(
     if wanted == 1 && spec.task_template.restart_policy.condition == RestartCondition::None {
         return Ok(Replicas::new()); // a move would repeat its work
     }
+    if wanted == 1 && is_reached_at_node(spec) {
+        return Err(Immovable::ReachedAtNode);
+    }
     if spec.requested_node().is_some() {
         return Err(Immovable::RequestedNode);
     }
@@ -114,6 +120,13 @@ fn movable_replicas<'a>(
 fn may_be_missing_elsewhere(mount: &Mount) -> bool {
     let is_sent = mount.archive().is_some() && mount.read_only && !mount.is_named_volume();
     mount.kind == MountKind::Volume && !is_sent
+}
+
+/// Returns true if tasks listen on the ports of their own node, so that a move changes their address.
+fn is_reached_at_node(spec: &ServiceSpec) -> bool {
+    let mut ports = spec.endpoint_spec.ports.iter();
+    ports.any(|port| port.publish_mode == PublishMode::Host)
+        || spec.task_template.node_network() == NodeNetwork::Host
 }
 
 /// Returns the node of a task, if the node is ready and the task runs.
@@ -304,6 +317,25 @@ mod tests {
             .count();
             let after = [0, 1, 2].map(|node| cluster.nodes[&NodeId(node)].usage.tasks);
             assert_eq!((after, made), (want, moves), "{name}");
+        }
+    }
+
+    #[test]
+    fn host_ports_and_the_host_network_tie_clients_to_a_node() {
+        let port = |mode| {
+            format!(
+                r#""EndpointSpec": {{"Ports": [{{"TargetPort": 80, "PublishMode": "{mode}"}}]}}"#
+            )
+        };
+        let network = |name| format!(r#""TaskTemplate": {{"Networks": [{{"Target": "{name}"}}]}}"#);
+        for (fields, is_tied) in [
+            (port("host"), true),
+            (port("ingress"), false),
+            (network("host"), true),
+            (network("shop"), false),
+        ] {
+            let spec = shoal_protocol::json::read(&format!("{{{fields}}}")).unwrap();
+            assert_eq!(is_reached_at_node(&spec), is_tied, "{fields}");
         }
     }
 

@@ -184,6 +184,7 @@ impl Fixture {
                 labels: new.labels,
                 ipam: new.ipam,
                 attachable: new.attachable,
+                enable_ipv6: new.enable_ipv6,
                 ..Network::default()
             };
             self.cluster.networks.insert(new.name, network);

@@ -292,7 +292,10 @@ fn has_settings(network: &Network, wanted: &NetworkRequest) -> bool {
         let mut blocks = network.ipam.config.iter();
         blocks.any(|block| block.subnet == wanted.subnet)
     });
-    network.internal == wanted.internal && network.attachable == wanted.attachable && has_subnets
+    network.internal == wanted.internal
+        && network.attachable == wanted.attachable
+        && network.enable_ipv6 == wanted.enable_ipv6
+        && has_subnets
 }
 
 /// Returns the step that creates a service, updates it, or keeps it if it does not differ from the running one.

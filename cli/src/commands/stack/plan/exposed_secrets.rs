@@ -1,4 +1,4 @@
-//! Warns if the value of a secret that sets a variable is also in a plain variable, where any reader of specs finds it.
+//! Warns if the value of a secret that sets a variable is also in the spec as plain text, where any reader finds it.
 
 use std::collections::BTreeMap;
 
@@ -21,6 +21,11 @@ pub(super) fn warnings(stack: &Stack, cluster: &Cluster) -> Vec<String> {
                 warnings.push(format!(
                     "service {name}: variable {variable} contains the value of secret {secret}, so readers of the spec see it; \
                      make that variable a secret too"
+                ));
+            } else if is_in_command(&service.spec, &value) {
+                warnings.push(format!(
+                    "service {name}: its command or health check contains the value of secret {secret}, so readers of the spec \
+                     see it; let a shell in the container expand the variable, as in $$NAME"
                 ));
             } else if let Some(variable) = cluster
                 .spec(name)
@@ -68,10 +73,36 @@ fn variable_with<'a>(spec: &'a ServiceSpec, secret: &str) -> Option<&'a str> {
         .map(|(name, _)| name)
 }
 
+fn is_in_command(spec: &ServiceSpec, secret: &str) -> bool {
+    let container = &spec.task_template.container_spec;
+    let check = container.healthcheck.iter().flat_map(|check| &check.test);
+    let mut words = container.command.iter().chain(&container.args).chain(check);
+    words.any(|word| word.contains(secret))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::commands::stack::testing::Fixture;
+
+    #[test]
+    fn a_value_in_a_command_is_reported() {
+        for (key, is_reported) in [
+            ("command: serve --password private", true),
+            ("healthcheck: {test: 'ping -a private'}", true),
+            ("healthcheck: {test: 'ping -a $$KEY'}", false),
+        ] {
+            let project = Fixture::upgraded();
+            project.write("key", "private\n");
+            let stack = project.load(&format!(
+                "services: {{a: {{image: i, {key}, secrets: [{{source: k, target: /run/shoal-env/KEY}}]}}}}\n\
+                 secrets: {{k: {{file: key}}}}"
+            ));
+
+            let found = warnings(&stack, &project.cluster);
+            assert_eq!(found.len(), usize::from(is_reported), "{key}: {found:?}");
+        }
+    }
 
     #[test]
     fn a_value_in_a_present_or_former_variable_is_reported_but_not_shown() {

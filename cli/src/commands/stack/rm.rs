@@ -80,7 +80,10 @@ async fn remove_with_volumes(
         wait(client, stack).await?;
     }
 
-    if removed == Removed::Partly || volumes.is_empty() {
+    if volumes.is_empty() {
+        Ok(removed)
+    } else if removed == Removed::Partly {
+        eprintln!("The volumes of stack {stack} stay; 'shoal volume rm' deletes them");
         Ok(removed)
     } else if volumes::remove(client, volumes).await? {
         Ok(Removed::All)

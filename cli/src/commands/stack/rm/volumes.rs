@@ -1,6 +1,7 @@
 //! `stack rm --volumes`: finds the volumes of a stack, asks for confirmation, and deletes them.
 //!
-//! External volumes, host directories, volumes that were set aside and those that another service mounts stay.
+//! It deletes only what the stack's services mount. External volumes, host directories, volumes that were set aside and
+//! those that another service mounts stay.
 
 use std::time::Duration;
 
@@ -135,7 +136,20 @@ fn reason_to_keep(volume: &NodeVolume, stack: &str, cluster: &Cluster) -> Option
             return Some("it is external".to_owned());
         }
     }
+
+    // Its label only says which stack has created it. It may have become external since, or another stack's.
+    if !is_mounted(&volume.name, stack, cluster) {
+        return Some("no service of the stack mounts it; 'shoal volume rm' deletes it".to_owned());
+    }
     None
+}
+
+/// Returns true if a service of the stack mounts a volume, also by a name with a template.
+fn is_mounted(name: &str, stack: &str, cluster: &Cluster) -> bool {
+    let mut mounted = cluster
+        .services_of(stack)
+        .flat_map(|service| cluster.volumes_mounted_by(&service.spec.name));
+    mounted.any(|volume| volume.name == name) || is_declared(name, stack, cluster)
 }
 
 /// Deletes volumes, and continues after a failure. Returns false if some are left.

@@ -9,7 +9,8 @@ use crate::{check, formed, load_busybox};
 const SERVICES: &str = "
 services:
   db: {<<: *idle, volumes: ['own:/own', 'shared:/shared', 'app_external:/external', '/anonymous', './data:/data']}
-volumes: {own: , shared: , app_external: {external: true}}
+  shard: {<<: *idle, volumes: ['slot:/slot']}
+volumes: {own: , shared: , app_external: {external: true}, slot: {name: 'app_slot{{.Task.Slot}}'}}
 ";
 
 #[test]
@@ -48,5 +49,11 @@ fn remove(lab: &Lab) -> Result<()> {
         .success()?;
     let left = shoal.ok(&["volume", "ls", "-q"])?;
     ensure!(left == "app_external\napp_shared\n", "{left}");
+
+    // Nothing mounts the shared volume now, and it has the label of a stack that is gone.
+    shoal.ok(&["service", "rm", "other"])?;
+    let again = laptop.stack(&["rm", "--volumes", "--yes", "app"])?;
+    ensure!(again.stderr.contains("app_shared on n1 stays"), "{again:?}");
+    ensure!(shoal.ok(&["volume", "ls", "-q"])? == left);
     Ok(())
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use shoal_protocol::spec::ServiceSpec;
+use shoal_protocol::spec::image_volumes::{DATA_OF, Owner, keeper};
 
 use super::Plan;
 use super::error::PlanError;
@@ -48,7 +49,7 @@ pub(super) fn check_external(plan: &Plan, cluster: &Cluster) -> Result<(), PlanE
     PlanError::ensure_none(errors)
 }
 
-/// Warns about each service that will wait for its data, and about each that loses its standby. A standby that was
+/// Warns about each service that will wait for its data, start without it, or lose its standby. A standby that was
 /// added by `service update` is not in the file.
 pub(super) fn warn(plan: &mut Plan, cluster: &Cluster) {
     for spec in plan.services.iter().map(|step| &step.spec) {
@@ -64,6 +65,8 @@ pub(super) fn warn(plan: &mut Plan, cluster: &Cluster) {
             }
         }
 
+        plan.warnings.extend(former_image_volumes(spec, cluster));
+
         let had_standby = cluster.spec(name).and_then(ServiceSpec::standby).is_some();
         if had_standby && spec.standby().is_none() {
             plan.warnings.push(format!(
@@ -72,6 +75,37 @@ pub(super) fn warn(plan: &mut Plan, cluster: &Cluster) {
             ));
         }
     }
+}
+
+/// Returns a warning if a new service does not get the volumes that a removed one of its name has kept for its image.
+fn former_image_volumes(spec: &ServiceSpec, cluster: &Cluster) -> Option<String> {
+    let name = &spec.name;
+    if cluster.spec(name).is_some() || spec.labels.contains_key(DATA_OF) {
+        return None;
+    }
+
+    let mut left = Vec::new();
+    for volume in &cluster.known_volumes {
+        let Some(id) = keeper(&volume.name) else {
+            continue;
+        };
+        let owner = Owner {
+            name: name.clone(),
+            id: id.to_owned(),
+        };
+        if volume.mounted_by.is_empty() && owner.has(&volume.name) {
+            left.push(format!("{} on {}", volume.name, volume.hostname));
+        }
+    }
+
+    if left.is_empty() {
+        return None;
+    }
+    Some(format!(
+        "{name} starts without the data of its removed predecessor, which stays in volume {}; to use it, mount that as \
+         an external volume",
+        left.join(", ")
+    ))
 }
 
 #[cfg(test)]
@@ -113,6 +147,22 @@ mod tests {
         lose_node(&mut fixture, "db");
         let warnings = fixture.plan(&file).unwrap().warnings;
         assert_eq!(warnings, ["s_db waits for its data: node n2 is down"]);
+    }
+
+    #[test]
+    fn a_service_that_is_created_again_is_told_of_its_former_image_volume() {
+        let file = "services: {db: {image: i}, web: {image: i}}";
+        let mut fixture = Fixture::upgraded();
+        lose_node(&mut fixture, "s_db_data-1a2b3c4d.image-e8ewvfzqmnj9");
+
+        let warnings = fixture.plan(file).unwrap().warnings;
+        assert!(
+            matches!(&warnings[..], [only] if only.starts_with("s_db starts without")),
+            "{warnings:?}"
+        );
+
+        fixture.deploy(file);
+        assert!(fixture.plan(file).unwrap().warnings.is_empty());
     }
 
     #[test]

@@ -86,14 +86,7 @@ fn former_image_volumes(spec: &ServiceSpec, cluster: &Cluster) -> Option<String>
 
     let mut left = Vec::new();
     for volume in &cluster.known_volumes {
-        let Some(id) = keeper(&volume.name) else {
-            continue;
-        };
-        let owner = Owner {
-            name: name.clone(),
-            id: id.to_owned(),
-        };
-        if volume.mounted_by.is_empty() && owner.has(&volume.name) {
+        if volume.mounted_by.is_empty() && is_image_volume_of(name, &volume.name) {
             left.push(format!("{} on {}", volume.name, volume.hostname));
         }
     }
@@ -106,6 +99,21 @@ fn former_image_volumes(spec: &ServiceSpec, cluster: &Cluster) -> Option<String>
          an external volume",
         left.join(", ")
     ))
+}
+
+/// Returns true if a volume was made for the image of a service with this name, whatever its identifier was.
+fn is_image_volume_of(service: &str, volume: &str) -> bool {
+    let Some(id) = keeper(volume) else {
+        return false;
+    };
+    let owner = Owner {
+        name: service.to_owned(),
+        id: id.to_owned(),
+    };
+
+    // The target's part of the name has no underscore, so a further one belongs to a longer name of a service.
+    let rest = volume.get(service.len() + 1..).unwrap_or_default();
+    owner.has(volume) && !rest.contains('_')
 }
 
 #[cfg(test)]
@@ -163,6 +171,15 @@ mod tests {
 
         fixture.deploy(file);
         assert!(fixture.plan(file).unwrap().warnings.is_empty());
+    }
+
+    #[test]
+    fn a_new_service_is_not_told_of_the_image_volume_of_a_longer_name() {
+        let mut fixture = Fixture::upgraded();
+        lose_node(&mut fixture, "s_db_old_data-1a2b3c4d.image-e8ewvfzqmnj9");
+
+        let plan = fixture.plan("services: {db: {image: i}}").unwrap();
+        assert!(plan.warnings.is_empty(), "{:?}", plan.warnings);
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! What released versions stored, sent and offered, and the check that this version still has it.
 //!
-//! `tests/released/` has a folder for each released commit; docs/contributing.md says how one is made. Its texts have
+//! `tests/released/` has a folder for each released commit; docs/releases.md says how one is made. Its texts have
 //! one fact in each line, sorted. So a later version keeps a promise if it has all lines of the earlier ones, besides
 //! its own.
 
@@ -19,6 +19,7 @@ pub mod formats;
 pub mod populate;
 pub mod sample;
 pub mod since_0_4;
+pub mod since_0_6;
 pub mod surface;
 
 /// The passphrase of the backups in `tests/released/`.
@@ -37,6 +38,8 @@ pub enum Contents {
     Since0_4,
     /// A site that has had a guarded update.
     Since0_5,
+    /// A variable from a secret, and the rest of [`since_0_6`].
+    Since0_6,
 }
 
 /// A released version, as its folder tells.
@@ -74,7 +77,8 @@ impl Release {
             "c7ddfca" | "147022e" | "f75c736" | "e5d2c45" => Contents::Objects,
             "984fa14" => Contents::LoadedImage,
             "5a561b2" => Contents::Since0_4,
-            _ => Contents::Since0_5,
+            "ed8bd14" => Contents::Since0_5,
+            _ => Contents::Since0_6,
         }
     }
 

@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use shoal_tests::lab::{Driver, Guard, Lab, LabConfig};
-use shoal_tests::released::{Contents, PASSPHRASE, Release, formats, populate, since_0_4, surface};
+use shoal_tests::released::{
+    Contents, PASSPHRASE, Release, formats, populate, since_0_4, since_0_6, surface,
+};
 use shoal_tests::wait::wait_until;
 
 const START_WAIT: Duration = Duration::from_secs(60);
@@ -52,6 +54,9 @@ pub(crate) fn run(dir: &Path, args: &Args) -> Result<()> {
     }
     if release.contents() >= Contents::Since0_5 {
         populate::fill_since_0_5(&lab)?;
+    }
+    if release.contents() >= Contents::Since0_6 {
+        since_0_6::fill(&lab)?;
     }
     write("surface.txt", surface::of(&lab)?.into_iter().collect())?;
     // This comes after the surface, which must not have the events and metrics of a pull: a restarted daemon lacks them.

@@ -99,9 +99,12 @@ fn import(lab: &Lab, dir: &Path) -> Result<()> {
     );
     ensure!(shoal.ok(&import)?.is_empty(), "something is left to do");
     let changes = shell("shoal stack deploy --dry-run --resolve-image never -c stack.yml shop")?;
-    let want = "update service shop_db: Labels.shoal.on-node-loss: \"wait\" -> null\n";
+    let want = "update service shop_db: Labels.shoal.on-node-loss: \"wait\" -> null";
     ensure!(
-        changes == want,
+        matches!(
+            Vec::from_iter(changes.lines())[..],
+            [note, change] if note.starts_with("note: shop_db keeps its update settings") && change == want
+        ),
         "the stack is not as its file says: {changes}"
     );
     let warned = shell("shoal stack deploy --resolve-image never -c stack.yml shop 2>&1")?;

@@ -15,7 +15,7 @@ jobs:
   shards:
     uses: ./.github/workflows/suite.yml
     with:
-      parts: '["shard-1", "shard-2", "shard-3"]'
+      parts: '["shard-1", "shard-2", "shard-3", "shard-4", "shard-5", "shard-6", "shard-7", "shard-8", "shard-9", "shard-10"]'
   # Unlike a shard, this also fails if the advisories are unavailable.
   audit:
     runs-on: ubuntu-latest

@@ -4,6 +4,7 @@
 # shellcheck shell=bash disable=SC2034,SC2154 # it shares its variables with scripts/test and stages.sh
 
 CI_PARTS=(lints unit simulation central stories)
+SHARDS=(shard-{1..10})
 UNPRIVILEGED=(quick lints unit unprivileged simulation proofs compose workflow crates models seeds seeds-large)
 
 parts=()
@@ -91,28 +92,63 @@ run_stories() {
   run_ignored --profile stories
 }
 
-part shard-1 'clusters: membership, services, containers, networks and HTTPS; the manual; the dependencies and workflows'
+part shard-1 'membership, containers, schedules and the web page'
 run_shard-1() {
-  run_workflow
-  run_crates
   run_selected --profile shard-1
-  run_selected --profile manual
 }
 
-part shard-2 "clusters: data, images and upgrades; Docker's engine and clients"
+part shard-2 'services, networks, links, relays and packet paths'
 run_shard-2() {
   run_selected --profile shard-2
+}
+
+part shard-3 'HTTPS: routes, certificates, crowds and reboots'
+run_shard-3() {
+  run_selected --profile shard-3
+}
+
+part shard-4 'good and bad releases of sites and stacks'
+run_shard-4() {
+  run_selected --profile shard-4
+}
+
+part shard-5 'the manual, the dependencies and the workflows'
+run_shard-5() {
+  run_workflow
+  run_crates
+  run_selected --profile shard-5
+}
+
+part shard-6 'databases, standby copies, backups and chaos'
+run_shard-6() {
+  run_selected --profile shard-6
+}
+
+part shard-7 'images, well-known programs, and Docker Engine'
+run_shard-7() {
+  run_selected --profile shard-7
   # This central test asks the engine too, now that one runs.
   run_ignored -E 'test(::docker_parity::)'
   scripts/engine down "$scratch/engine"
   run_docker-newest
 }
 
-part shard-3 'emulated machines, and the proofs that checks of models can fail'
-run_shard-3() {
-  # A release is tested with the packages that it ships.
+part shard-8 "upgrades from all releases, and Docker's clients"
+run_shard-8() {
+  run_selected --profile shard-8
+}
+
+part shard-9 'the optimised packages on emulated machines'
+run_shard-9() {
+  # A release is tested with the programs that users get.
   local package_profile=dist
-  run_selected --profile shard-3
+  run_selected --profile shard-9
+}
+
+part shard-10 "a checkout's optimised archive on emulated machines, and the proofs that checks of models can fail"
+run_shard-10() {
+  local package_profile=dist
+  run_selected --profile shard-10
   run_proofs
 }
 

@@ -104,6 +104,13 @@ start_engine() {
   export SHOAL_TEST_DOCKER_HOST=unix://$scratch/engine/docker.sock
 }
 
+# What scripts/vm needs.
+prepare_emulator() {
+  need mmdebstrap mmdebstrap
+  need mkfs.ext4 e2fsprogs
+  need qemu-system-x86_64 qemu-system-x86
+}
+
 # Prepares for the tests that the file $1 lists, each after the name of its binary.
 prepare_for() {
   local subject
@@ -113,13 +120,13 @@ prepare_for() {
     start_engine
   fi
   if grep -q '::e2e machine::the_archive_' "$1"; then
-    XDG_CACHE_HOME=$PWD/target/cache SHOAL_PROFILE=${package_profile:-dev} stage 'build the archive' scripts/archive
+    prepare_archive
   fi
   while read -r subject <&3; do
     if declare -F "prepare_$subject" >/dev/null; then
       "prepare_$subject"
     fi
-  done 3< <(sed -nE 's/^shoal-tests::e2e ([a-z_]+)::.*/\1/p' "$1" | sort -u)
+  done 3< <(sed -nE '/ machine::the_archive_/d; s/^shoal-tests::e2e ([a-z_]+)::.*/\1/p' "$1" | sort -u)
 }
 
 # The stories need less than all tests of their subjects.
@@ -133,6 +140,12 @@ prepare_stories() {
   need pebble pebble
   prepare_tutorial
   build_release "$LAST_RELEASE"
+}
+
+# The stories of the archive need none of the packages that those of other machines have.
+prepare_archive() {
+  prepare_emulator
+  XDG_CACHE_HOME=$PWD/target/cache SHOAL_PROFILE=${package_profile:-dev} stage 'build the archive' scripts/archive
 }
 
 prepare_backups() {
@@ -185,9 +198,7 @@ prepare_images() {
 }
 
 prepare_machine() {
-  need mmdebstrap mmdebstrap
-  need mkfs.ext4 e2fsprogs
-  need qemu-system-x86_64 qemu-system-x86
+  prepare_emulator
   need sshd openssh-server
   need sudo sudo
   need tcsh tcsh

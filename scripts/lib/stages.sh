@@ -133,7 +133,7 @@ run_selected() {
 check_profiles() {
   local profile wrong
   list_ignored | sort >"$scratch/ignored"
-  for profile in central stories shard-{1,2,3} manual proofs ungated; do
+  for profile in central stories "${SHARDS[@]}" proofs ungated; do
     list_ignored --profile "$profile"
   done | sort >"$scratch/in-profiles"
   wrong=$(comm -3 "$scratch/ignored" "$scratch/in-profiles")

@@ -64,11 +64,7 @@ impl Shop {
             "compose.yml",
             &json!({"services": {"web": web}}).to_string(),
         )?;
-
-        // Changed files are compared with each stored version. An unoptimised daemon decrypts about 2 MB a second, and the
-        // versions add up to 64 MiB.
-        let deploy = ["deploy", "-q", "--with-registry-auth", "app"];
-        self.laptop.stack_within(&deploy, WAIT * 3)?.success()
+        self.laptop.deploy(&["--with-registry-auth"])
     }
 
     /// Checks that a rollback needs nothing but the nodes: the registry has only the newest image.

@@ -15,7 +15,9 @@ jobs:
   shards:
     uses: ./.github/workflows/suite.yml
     with:
-      parts: '["shard-1", "shard-2", "shard-3", "shard-4", "shard-5", "shard-6", "shard-7", "shard-8", "shard-9", "shard-10"]'
+      parts: >-
+        ["shard-1", "shard-2", "shard-3", "shard-4", "shard-5", "shard-6", "shard-7", "shard-8", "shard-9",
+        "shard-10", "shard-11", "shard-12", "shard-13"]
   # Unlike a shard, this also fails if the advisories are unavailable.
   audit:
     runs-on: ubuntu-latest

@@ -14,7 +14,9 @@ jobs:
   tests:
     uses: ./.github/workflows/suite.yml
     with:
-      parts: '["ci", "shard-1", "shard-2", "shard-3", "shard-4", "shard-5", "shard-6", "shard-7", "shard-8", "shard-9", "shard-10"]'
+      parts: >-
+        ["ci", "shard-1", "shard-2", "shard-3", "shard-4", "shard-5", "shard-6", "shard-7", "shard-8", "shard-9",
+        "shard-10", "shard-11", "shard-12", "shard-13"]
 
   # What is shipped is built without a cache.
   build:

@@ -4,7 +4,7 @@
 # shellcheck shell=bash disable=SC2034,SC2154 # it shares its variables with scripts/test and stages.sh
 
 CI_PARTS=(lints unit simulation central stories)
-SHARDS=(shard-{1..10})
+SHARDS=(shard-{1..13})
 UNPRIVILEGED=(quick lints unit unprivileged simulation proofs compose workflow crates models seeds seeds-large)
 
 parts=()
@@ -124,7 +124,7 @@ run_shard-6() {
   run_selected --profile shard-6
 }
 
-part shard-7 'images, well-known programs, and Docker Engine'
+part shard-7 'images and Docker Engine'
 run_shard-7() {
   run_selected --profile shard-7
   # This central test asks the engine too, now that one runs.
@@ -133,22 +133,38 @@ run_shard-7() {
   run_docker-newest
 }
 
-part shard-8 "upgrades from all releases, and Docker's clients"
+part shard-8 'well-known programs'
 run_shard-8() {
   run_selected --profile shard-8
 }
 
-part shard-9 'the optimised packages on emulated machines'
+part shard-9 'upgrades from all releases'
 run_shard-9() {
-  # A release is tested with the programs that users get.
-  local package_profile=dist
   run_selected --profile shard-9
 }
 
-part shard-10 "a checkout's optimised archive on emulated machines, and the proofs that checks of models can fail"
+part shard-10 "Docker's clients"
 run_shard-10() {
-  local package_profile=dist
   run_selected --profile shard-10
+}
+
+part shard-11 'the optimised packages on emulated machines'
+run_shard-11() {
+  # A release is tested with the programs that users get.
+  local package_profile=dist
+  run_selected --profile shard-11
+}
+
+part shard-12 "'shoal machine' with the optimised programs"
+run_shard-12() {
+  local package_profile=dist
+  run_selected --profile shard-12
+}
+
+part shard-13 "a checkout's optimised archive on emulated machines, and the proofs that checks of models can fail"
+run_shard-13() {
+  local package_profile=dist
+  run_selected --profile shard-13
   run_proofs
 }
 

@@ -46,7 +46,7 @@ use crate::driver::{image_volumes, secret_variables};
 
 use self::egress::NodeBridge;
 use self::errors::{bad_request, failed, is_port_conflict, message, status};
-use self::inspect::running;
+use self::inspect::{engine_pid, running};
 use self::volumes::EngineVolumes;
 
 mod await_attach;
@@ -61,6 +61,7 @@ mod inspect;
 mod isolation;
 mod logs;
 pub mod network;
+mod process;
 mod standalone;
 mod stats;
 mod volumes;
@@ -345,17 +346,19 @@ impl DockerDriver {
 
     /// Connects a running container to the router, and opens its first process to detect its exit without the engine.
     async fn adopt(&self, task: TaskId, id: &str, inspected: &ContainerInspectResponse) -> Running {
-        let running = running(id, inspected);
-
-        let path = format!("/proc/{}", running.pid);
+        let mut pid = engine_pid(inspected);
         let flags = OFlags::PATH | OFlags::DIRECTORY;
-        match self.open_in_engine(&path, flags).await {
-            Ok(process) => drop(self.processes().insert(task, process)),
+        match self.open_in_engine(&format!("/proc/{pid}"), flags).await {
+            Ok(process) => {
+                pid = process::node_pid(&process, pid).unwrap_or(pid);
+                self.processes().insert(task, process);
+            }
             Err(error) => {
                 tracing::debug!(%task, %error, "failed to open the process of a container")
             }
         }
 
+        let running = running(id, pid, inspected);
         self.connect_directly(task, inspected).await;
         running
     }

@@ -108,6 +108,25 @@ async fn the_docker_driver_conforms() -> anyhow::Result<()> {
     conformance::run_isolated(&driver, &node, &image).await
 }
 
+/// The engine of the tests has a PID namespace of its own. The node finds a task's ports and mounts by this process.
+#[tokio::test]
+#[ignore = "needs root and Docker Engine"]
+async fn a_task_reports_the_id_that_its_process_has_on_the_node() -> anyhow::Result<()> {
+    let image = TestImage::build()?;
+    let node = test_node();
+    let driver = connect(&node).await?;
+    driver.load_image(&mut &image.archive[..]).await?;
+    let plan = plan(&node, &image, 1, 0);
+    driver.prepare(&plan).await?;
+
+    let running = driver.start(plan.task).await?;
+    let groups = std::fs::read_to_string(format!("/proc/{}/cgroup", running.pid));
+    driver.remove(plan.task).await?;
+
+    ensure!(groups?.contains(&running.container_id), "{running:?}");
+    Ok(())
+}
+
 #[tokio::test]
 #[ignore = "needs root and Docker Engine"]
 async fn nodes_share_an_engine_and_a_restarted_daemon_finds_its_own() -> anyhow::Result<()> {

@@ -12,12 +12,16 @@ use shoal_protocol::value::UnnamedVolumes;
 use super::{egress, health};
 use crate::driver::persistent_data;
 
-pub(super) fn running(id: &str, inspected: &ContainerInspectResponse) -> Running {
+/// Returns the ID of a container's first process as the engine sees it, or 0 if it has none.
+pub(super) fn engine_pid(inspected: &ContainerInspectResponse) -> u32 {
+    let pid = inspected.state.as_ref().and_then(|state| state.pid);
+    pid.and_then(|pid| u32::try_from(pid).ok())
+        .unwrap_or_default()
+}
+
+/// Describes a running container, whose first process has the ID `pid` on this node.
+pub(super) fn running(id: &str, pid: u32, inspected: &ContainerInspectResponse) -> Running {
     let state = inspected.state.as_ref();
-    let pid = state
-        .and_then(|state| state.pid)
-        .and_then(|pid| u32::try_from(pid).ok())
-        .unwrap_or_default();
     let anonymous = anonymous_volumes(inspected);
 
     Running {

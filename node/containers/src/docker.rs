@@ -61,7 +61,7 @@ mod inspect;
 mod isolation;
 mod logs;
 pub mod network;
-mod process;
+mod pid_namespace;
 mod standalone;
 mod stats;
 mod volumes;
@@ -350,7 +350,7 @@ impl DockerDriver {
         let flags = OFlags::PATH | OFlags::DIRECTORY;
         match self.open_in_engine(&format!("/proc/{pid}"), flags).await {
             Ok(process) => {
-                pid = process::node_pid(&process, pid).unwrap_or(pid);
+                pid = pid_namespace::node_pid(&process, pid).unwrap_or(pid);
                 self.processes().insert(task, process);
             }
             Err(error) => {

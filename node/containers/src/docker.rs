@@ -350,7 +350,12 @@ impl DockerDriver {
         let flags = OFlags::PATH | OFlags::DIRECTORY;
         match self.open_in_engine(&format!("/proc/{pid}"), flags).await {
             Ok(process) => {
-                pid = pid_namespace::node_pid(&process, pid).unwrap_or(pid);
+                match pid_namespace::node_pid(&process, pid) {
+                    Some(node_pid) => pid = node_pid,
+                    None => {
+                        tracing::debug!(%task, pid, "using the engine's ID of a process that this node does not see")
+                    }
+                }
                 self.processes().insert(task, process);
             }
             Err(error) => {

@@ -85,7 +85,13 @@ impl Browser {
 
     /// Opens a page and waits until it is loaded.
     pub fn open(&self, url: &str) -> Result<()> {
-        self.post("/url", &json!({"url": url})).map(drop)
+        self.post("/url", &json!({"url": url}))?;
+
+        // On a busy machine, chromedriver can respond while the page still waits for its scripts.
+        wait_until("the page is loaded", LIMIT, || {
+            Ok(self.run("return document.readyState")? == "complete")
+        })
+        .map(drop)
     }
 
     /// Sets the size of the page's viewport in pixels. Widths below 600 emulate a mobile device.

@@ -243,9 +243,12 @@ fn a_browser_misses_no_asset_during_an_update() -> Result<()> {
             let client = scope.spawn(|| project.shoal(DEPLOY)?.success());
             while !client.is_finished() {
                 browser.open(&format!("http://{HOST}/"))?;
+                let text = browser.text()?;
+                ensure!(text.starts_with("version "), "a page shows {text:?}");
+
                 let assets = browser.run("return [getComputedStyle(document.querySelector('p')).order, window.hasScript]")?;
                 ensure!(assets == json!(["7", true]), "a page has {assets}");
-                pages[usize::from(browser.text()? == "version 2")] += 1;
+                pages[usize::from(text == "version 2")] += 1;
             }
             client.join().expect("the client does not panic")
         })?;

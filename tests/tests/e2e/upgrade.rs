@@ -26,6 +26,7 @@ const V0_2: &str = "e5d2c459";
 const V0_3: &str = "984fa14";
 const V0_4: &str = "5a561b2";
 const V0_5: &str = "ed8bd14";
+const V0_6: &str = "06991b0";
 
 /// The first release. It shares no cluster with other versions.
 const FIRST: &str = "c7ddfca";
@@ -202,7 +203,13 @@ fn check_requests(
 
 #[test]
 #[ignore = "needs root"]
-fn a_cluster_of_0_4_is_upgraded_node_by_node_and_back_while_it_works() -> Result<()> {
+fn a_cluster_of_0_5_is_upgraded_node_by_node_and_back_while_it_works() -> Result<()> {
+    upgrade_from(V0_5, Level(6))
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_cluster_of_0_4_is_upgraded_in_the_same_way() -> Result<()> {
     upgrade_from(V0_4, Level(5))
 }
 
@@ -397,7 +404,7 @@ mod story {
 
     #[test]
     #[ignore = "needs root"]
-    fn a_cluster_of_0_5_is_upgraded_node_by_node_and_back_while_it_works() -> Result<()> {
-        upgrade_from(V0_5, Level(6))
+    fn a_cluster_of_0_6_is_upgraded_node_by_node_and_back_while_it_works() -> Result<()> {
+        upgrade_from(V0_6, Level(7))
     }
 }

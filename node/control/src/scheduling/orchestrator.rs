@@ -32,6 +32,7 @@ use crate::scheduling::guard::Verdicts;
 use crate::scheduling::scheduler::{Cluster, Node, Request};
 
 mod fate;
+mod invariants;
 mod observations;
 mod reconcile;
 pub mod restart_policy;
@@ -40,6 +41,7 @@ mod stored;
 mod task_state;
 mod usage;
 mod volume_sharers;
+mod wait;
 
 pub use fate::{Eviction, Reason};
 pub use observations::Observations;

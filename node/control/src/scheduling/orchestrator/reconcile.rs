@@ -13,7 +13,9 @@ use shoal_protocol::value::{Progress, Slot, SlotTask, TaskReport};
 use shoal_protocol::{NodeId, TaskId, TaskState, Time};
 
 use super::slot::should_run;
-use super::{Desired, Input, Observations, Plan, Stopped, report_of, reported_state, slot};
+use super::{
+    Desired, Input, Observations, Plan, Stopped, invariants, report_of, reported_state, slot,
+};
 use crate::scheduling::scheduler::{Cluster, Node, Placer, Request};
 
 mod apply;
@@ -245,6 +247,14 @@ impl<'a, 'w> Reconciler<'a, 'w> {
         self.cluster.nodes.get(&task.node?)
     }
 
+    /// Returns the name of a node for users; its ID if it is no longer known.
+    fn hostname(&self, id: NodeId) -> String {
+        match self.cluster.nodes.get(&id) {
+            Some(node) => node.hostname.clone(),
+            None => id.to_string(),
+        }
+    }
+
     fn report(&self, task: &SlotTask) -> Option<&'a TaskReport> {
         report_of(task, &self.input)
     }
@@ -308,6 +318,9 @@ impl<'a, 'w> Reconciler<'a, 'w> {
             slot::trim_decisions(&mut slot, self.input.records_decisions);
 
             let before = self.input.slots.get(&name);
+            if cfg!(debug_assertions) {
+                invariants::assert_valid_change(before, &slot);
+            }
             if slot.tasks.is_empty() {
                 if before.is_some() {
                     slots.push((name, None));

@@ -7,13 +7,10 @@ use shoal_protocol::value::{Slot, SlotTask};
 
 use super::Reconciler;
 use crate::scheduling::orchestrator::fate::{Fate, Reason, Stage};
+use crate::scheduling::orchestrator::invariants::PREDECESSORS_MAX;
 use crate::scheduling::orchestrator::slot::{
     self, current_positions, head, is_held_back, reinstate, should_run,
 };
-
-/// Upper bound on the tasks that a slot keeps beside its newest one. Overlapping events would otherwise accumulate
-/// tasks.
-const PREDECESSORS_MAX: usize = 2;
 
 impl Reconciler<'_, '_> {
     pub(super) fn reconcile_slot(&mut self, name: SlotName, slot: &mut Slot) {
@@ -203,7 +200,8 @@ impl Reconciler<'_, '_> {
                 task.desired = desired;
                 task.note.clear();
             }
-            Err(note) => {
+            Err(wait) => {
+                let note = wait.to_string();
                 self.note_blocked_eviction(slot, position, &note);
                 slot.tasks[position].note = note;
             }

@@ -8,6 +8,7 @@ use shoal_protocol::record::SlotName;
 
 use super::Reconciler;
 use crate::scheduling::orchestrator::slot;
+use crate::scheduling::orchestrator::wait::Wait;
 
 /// Time between plans for a service that waits for another one. Changes of the other service do not trigger a plan.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -15,22 +16,20 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 impl Reconciler<'_, '_> {
     /// Returns the node on which other tasks use the volumes of a slot's next task; `None` if there is no such node.
     /// Returns an error with the reason if the task has to wait.
-    pub(super) fn colocated_node(&self, name: SlotName) -> Result<Option<NodeId>, String> {
+    pub(super) fn colocated_node(&self, name: SlotName) -> Result<Option<NodeId>, Wait> {
         let nodes = self.nodes_sharing_volumes(name);
         if let Some(node) = nodes.keys().find(|id| self.accepts_task(**id)) {
             return Ok(Some(*node));
         }
 
         match (nodes.first_key_value(), &self.input.sharers.unplanned) {
-            (Some((id, service)), _) => {
-                let hostname = &self.cluster.nodes[id].hostname;
-                Err(format!(
-                    "waiting for capacity on node {hostname}, where it shares a volume with {service}"
-                ))
-            }
-            (None, Some(service)) => Err(format!(
-                "waiting for {service}, with which it shares a volume, to get a node"
-            )),
+            (Some((id, service)), _) => Err(Wait::SharedNodeFull {
+                node: self.hostname(*id),
+                service: (*service).to_owned(),
+            }),
+            (None, Some(service)) => Err(Wait::SharerUnplaced {
+                service: service.clone(),
+            }),
             (None, None) => Ok(None),
         }
     }

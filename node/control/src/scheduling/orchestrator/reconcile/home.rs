@@ -16,6 +16,7 @@ use shoal_protocol::value::{Slot, SlotTask};
 use shoal_protocol::{NodeId, TaskState};
 
 use super::Reconciler;
+use crate::scheduling::orchestrator::wait::Wait;
 use crate::scheduling::orchestrator::{Desired, Input, template_of};
 use crate::scheduling::scheduler::{Cluster, Node};
 use crate::storage::data::{FIRST_SLOT, class, writers};
@@ -96,7 +97,7 @@ impl Reconciler<'_, '_> {
         name: SlotName,
         slot: &Slot,
         holders: &BTreeSet<NodeId>,
-    ) -> Result<(), String> {
+    ) -> Result<(), Wait> {
         let Some(home) = slot.home else {
             return Ok(());
         };
@@ -108,18 +109,13 @@ impl Reconciler<'_, '_> {
         let node = self.cluster.nodes.get(&home);
         // A failed node without `failed_since` has left gracefully.
         let has_left = node.is_none_or(|node| node.failed && node.failed_since.is_none());
-        let hostname = match node {
-            Some(node) => node.hostname.clone(),
-            None => home.to_string(),
-        };
 
         let volumes = self.own_volumes(name);
         if has_left && !volumes.is_empty() && holders.iter().all(|holder| *holder == home) {
-            return Err(format!(
-                "node {hostname} has left the cluster with its volume {}; join that machine again, run 'shoal volume \
-                 restore', or run 'shoal volume create' to start with an empty volume",
-                Vec::from_iter(volumes).join(", ")
-            ));
+            return Err(Wait::DataNodeLeft {
+                node: self.hostname(home),
+                volumes: Vec::from_iter(volumes),
+            });
         }
 
         let directories = self.own_directories();
@@ -127,17 +123,16 @@ impl Reconciler<'_, '_> {
             return Ok(());
         }
 
-        let state = match node {
-            _ if has_left => "has left the cluster",
-            Some(node) if node.ready && !self.accepts_task(home) => "cannot run it now",
-            // The home accepts the task, or is down. If it is down, `wait_for` makes the task wait for it.
-            Some(_) | None => return Ok(()),
-        };
-        Err(format!(
-            "its data is in {} on node {hostname}, which {state}; copy the data to another node and run \
-             'shoal service move' to continue there",
-            directories.join(", ")
-        ))
+        // If the home is down, `wait_for` makes the task wait for it.
+        let refuses = node.is_some_and(|node| node.ready) && !self.accepts_task(home);
+        if !has_left && !refuses {
+            return Ok(());
+        }
+        Err(Wait::DirectoriesUnavailable {
+            node: self.hostname(home),
+            directories,
+            has_left,
+        })
     }
 
     /// Returns the node that has the volumes which a slot keeps for its image, if that node accepts the next task.
@@ -146,7 +141,7 @@ impl Reconciler<'_, '_> {
         &self,
         name: SlotName,
         slot: &Slot,
-    ) -> Result<Option<NodeId>, String> {
+    ) -> Result<Option<NodeId>, Wait> {
         let Some(owner) = self.image_owner(name) else {
             return Ok(None);
         };
@@ -165,10 +160,9 @@ impl Reconciler<'_, '_> {
         };
 
         if !node.ready && !node.failed {
-            return Err(format!(
-                "waiting for node {}, which has the volumes of its image and is restarting",
-                node.hostname
-            ));
+            return Err(Wait::ImageVolumesRestarting {
+                node: node.hostname.clone(),
+            });
         }
 
         // The same rules apply whether the last task still runs or, as during a reboot, has ended.
@@ -186,11 +180,9 @@ impl Reconciler<'_, '_> {
         {
             self.wait_for(id, class)?;
             if node.ready && node.unfit.is_some() && !class.moves_on(Event::Unfit) {
-                return Err(format!(
-                    "waiting for node {}, which has the volumes of its image and is unfit or shutting down; drain it \
-                     to continue without them",
-                    node.hostname
-                ));
+                return Err(Wait::ImageVolumesUnfit {
+                    node: node.hostname.clone(),
+                });
             }
         }
 

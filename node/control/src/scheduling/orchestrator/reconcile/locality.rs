@@ -17,6 +17,7 @@ use shoal_protocol::spec::templates::{TaskContext, volume_names};
 use shoal_protocol::value::{Slot, SlotTask, VOLUME_LIST_BYTES, volume_list_bytes};
 
 use super::Reconciler;
+use crate::scheduling::orchestrator::wait::{Location, Wait};
 use crate::scheduling::orchestrator::{occupies, task_context, template_of};
 use crate::scheduling::scheduler::{Cluster, Node};
 use crate::storage::data::FIRST_SLOT;
@@ -75,7 +76,7 @@ impl Reconciler<'_, '_> {
         &self,
         name: SlotName,
         slot: &Slot,
-    ) -> Result<Option<NodeId>, String> {
+    ) -> Result<Option<NodeId>, Wait> {
         if let Some(node) = self.pinned_node()? {
             return Ok(Some(node));
         }
@@ -98,7 +99,7 @@ impl Reconciler<'_, '_> {
 
         // Some of the volumes exist, but no node has all of them. The task must not start with a part of its data.
         if volumes.holders.is_empty() && !volumes.by_node.is_empty() && !self.is_data_disposable() {
-            return Err(self.scattered_volumes_message(&volumes.by_node));
+            return Err(self.scattered_volumes(&volumes.by_node));
         }
         if let Some((to, moves_all)) = volumes.moving {
             return self.follow_move(to, moves_all).map(Some);
@@ -122,7 +123,7 @@ impl Reconciler<'_, '_> {
         name: SlotName,
         slot: &Slot,
         volumes: &VolumeLocations,
-    ) -> Result<Option<NodeId>, String> {
+    ) -> Result<Option<NodeId>, Wait> {
         let mounts = &self.desired.spec.task_template.container_spec.mounts;
         let has_named = mounts.iter().any(Mount::is_local_volume);
         let unlisted_image = self.node_without_image_volumes(name, slot);
@@ -140,31 +141,21 @@ impl Reconciler<'_, '_> {
             if last.is_some() && self.accepts_task(*id) {
                 return Ok(last);
             }
-            return Err(format!(
-                "node {} has too many volumes to list, and may have this task's data; remove unused ones there",
-                node.hostname
-            ));
+            return Err(Wait::VolumesUnlisted {
+                node: node.hostname.clone(),
+            });
         }
         Ok(None)
     }
 
     /// Returns the node to which a task's volumes are being moved, or the reason why the task cannot start there yet.
-    fn follow_move(&self, to: NodeId, moves_all: bool) -> Result<NodeId, String> {
-        let hostname = self
-            .cluster
-            .nodes
-            .get(&to)
-            .map_or("", |node| &node.hostname);
-
+    fn follow_move(&self, to: NodeId, moves_all: bool) -> Result<NodeId, Wait> {
+        let node = self.hostname(to);
         if !moves_all {
-            return Err(format!(
-                "waiting for a part of its data, which is being moved to node {hostname}"
-            ));
+            return Err(Wait::PartialMove { node });
         }
         if !self.accepts_task(to) {
-            return Err(format!(
-                "waiting for capacity on node {hostname}, to which its data is being moved"
-            ));
+            return Err(Wait::MoveTargetFull { node });
         }
         Ok(to)
     }
@@ -176,7 +167,7 @@ impl Reconciler<'_, '_> {
         name: SlotName,
         slot: &Slot,
         volumes: &VolumeLocations,
-    ) -> Result<Option<NodeId>, String> {
+    ) -> Result<Option<NodeId>, Wait> {
         let holders = &volumes.holders;
         let reported = slot.tasks.iter().find(|task| self.is_bound_to_node(task));
         if let Some(last) = slot.home.or(reported.and_then(|task| task.node)) {
@@ -185,7 +176,7 @@ impl Reconciler<'_, '_> {
             if has_only_part && !self.is_data_disposable() && self.writes_volumes() {
                 self.wait_for(last, DataClass::Local)?;
                 if self.is_up(last) {
-                    return Err(self.scattered_volumes_message(&volumes.by_node));
+                    return Err(self.scattered_volumes(&volumes.by_node));
                 }
             }
 
@@ -210,13 +201,13 @@ impl Reconciler<'_, '_> {
         &self,
         last: Option<NodeId>,
         holders: &BTreeSet<NodeId>,
-    ) -> Result<Option<NodeId>, String> {
+    ) -> Result<Option<NodeId>, Wait> {
         let is_disposable = self.is_data_disposable();
         let other = holders.iter().copied().find(|id| self.accepts_task(*id));
         if other.is_some() {
             // The wait for the lost node has ended, but the other node's copy is probably stale.
             if last.is_some_and(|last| !self.is_up(last)) && self.needs_choice() {
-                return Err(self.ambiguous_volumes_message(holders));
+                return Err(self.ambiguous_volumes(holders));
             }
 
             // A live node keeps the task's data even while it is drained or full. A volume of the same name on another
@@ -242,17 +233,11 @@ impl Reconciler<'_, '_> {
         };
 
         if self.is_up(home) && !is_disposable {
-            let hostname = &self.cluster.nodes[&home].hostname;
-            let remedy = match other {
-                None => "move it with 'shoal volume move'",
-                Some(_) => {
-                    "remove the other volumes with the same name and move it, or run 'shoal service move' to use one \
-                     of them"
-                }
-            };
-            return Err(format!(
-                "its data is on node {hostname}, which cannot run it now; {remedy}"
-            ));
+            let node = self.hostname(home);
+            return Err(match other {
+                None => Wait::DataNodeRefuses { node },
+                Some(_) => Wait::DataNodeRefusesWithCopies { node },
+            });
         }
         // The slot's last node is unknown, but its volumes exist only on nodes that are down, which may return.
         if last.is_none() && !holders.iter().any(|id| self.is_up(*id)) {
@@ -278,7 +263,7 @@ impl Reconciler<'_, '_> {
         name: SlotName,
         slot: &Slot,
         holders: &BTreeSet<NodeId>,
-    ) -> Result<Option<NodeId>, String> {
+    ) -> Result<Option<NodeId>, Wait> {
         if holders.len() < 2 {
             return Ok(None);
         }
@@ -304,7 +289,7 @@ impl Reconciler<'_, '_> {
         let requested = self.requested_node.filter(|id| holders.contains(id));
         match last.or(requested).or(used) {
             Some(chosen) => Ok(Some(chosen)),
-            None => Err(self.ambiguous_volumes_message(holders)),
+            None => Err(self.ambiguous_volumes(holders)),
         }
     }
 
@@ -318,15 +303,9 @@ impl Reconciler<'_, '_> {
         self.on_node_loss.timeout(DataClass::Local) == Some(Duration::ZERO)
     }
 
-    fn ambiguous_volumes_message(&self, holders: &BTreeSet<NodeId>) -> String {
-        let names: Vec<&str> = holders
-            .iter()
-            .map(|id| &*self.cluster.nodes[id].hostname)
-            .collect();
-        format!(
-            "several nodes have its volumes: {}; choose one with 'shoal service move'",
-            names.join(", ")
-        )
+    fn ambiguous_volumes(&self, holders: &BTreeSet<NodeId>) -> Wait {
+        let nodes = holders.iter().map(|id| self.hostname(*id)).collect();
+        Wait::VolumesAmbiguous { nodes }
     }
 
     /// Returns false if tasks only read their named volumes, so that one copy is as good as another.
@@ -338,23 +317,21 @@ impl Reconciler<'_, '_> {
     }
 
     /// Returns an error while a node that has the task's data is away and may return.
-    pub(super) fn wait_for(&self, id: NodeId, class: DataClass) -> Result<(), String> {
+    pub(super) fn wait_for(&self, id: NodeId, class: DataClass) -> Result<(), Wait> {
         let Some(node) = self.cluster.nodes.get(&id) else {
             return Ok(());
         };
 
         if let Some(until) = self.node_wait_deadline(id, class) {
-            return Err(format!(
-                "waiting for node {}, which has its data, until {}",
-                node.hostname,
-                self.describe_deadline(until)
-            ));
+            return Err(Wait::DataNodeLost {
+                node: node.hostname.clone(),
+                until: self.deadline(until),
+            });
         }
         if !node.ready && !node.failed {
-            return Err(format!(
-                "waiting for node {}, which has its data and is restarting",
-                node.hostname
-            ));
+            return Err(Wait::DataNodeRestarting {
+                node: node.hostname.clone(),
+            });
         }
         Ok(())
     }
@@ -467,20 +444,16 @@ impl Reconciler<'_, '_> {
         neighbours
     }
 
-    /// Returns the message for a task that waits because its volumes are on different nodes.
-    fn scattered_volumes_message(&self, scattered: &BTreeMap<NodeId, BTreeSet<String>>) -> String {
+    fn scattered_volumes(&self, scattered: &BTreeMap<NodeId, BTreeSet<String>>) -> Wait {
         let mut locations = Vec::new();
-        for (id, volumes) in scattered {
-            let names: Vec<&str> = volumes.iter().map(String::as_str).collect();
-            let node = &self.cluster.nodes[id];
-            let state = if node.ready { "" } else { ", which is down" };
-            locations.push(format!("{} on {}{state}", names.join(", "), node.hostname));
+        for (&id, volumes) in scattered {
+            locations.push(Location {
+                node: self.hostname(id),
+                is_up: self.is_up(id),
+                volumes: volumes.iter().cloned().collect(),
+            });
         }
-
-        format!(
-            "its volumes are on several nodes: {}; bring them together with 'shoal volume move'",
-            locations.join("; ")
-        )
+        Wait::VolumesScattered(locations)
     }
 
     /// Returns the destination of a copy of one of the task's volumes: another node for a move, the task's own node for
@@ -498,7 +471,7 @@ impl Reconciler<'_, '_> {
 
     /// Returns an error while a volume of the slot's next task is being copied for a backup: the copy would wait for
     /// that task, too. `on` is the task's node, or `None` if the scheduler may choose any.
-    pub(super) fn wait_for_backup(&self, slot: SlotName, on: Option<NodeId>) -> Result<(), String> {
+    pub(super) fn wait_for_backup(&self, slot: SlotName, on: Option<NodeId>) -> Result<(), Wait> {
         let mounts = &self.desired.spec.task_template.container_spec.mounts;
         // The first slot may keep the volumes of its image, even if the service mounts none.
         if !mounts.iter().any(Mount::is_local_volume) && slot != FIRST_SLOT {
@@ -511,10 +484,9 @@ impl Reconciler<'_, '_> {
                 && node.volumes.values().any(|to| *to == Some(id))
                 && self.copy_target(mounts, slot, id) == Some(id);
             if is_backing_up {
-                return Err(format!(
-                    "waiting for the backup of its volume on node {}",
-                    node.hostname
-                ));
+                return Err(Wait::Backup {
+                    node: node.hostname.clone(),
+                });
             }
         }
         Ok(())

@@ -10,6 +10,7 @@ use shoal_protocol::value::{Slot, SlotTask};
 use shoal_protocol::{NodeId, Time, WallTime};
 
 use super::Reconciler;
+use crate::scheduling::orchestrator::wait::Deadline;
 use crate::scheduling::orchestrator::{has_ended, is_lost};
 
 /// Deadline for nodes that are waited for without a timeout.
@@ -105,7 +106,7 @@ impl Reconciler<'_, '_> {
 
     /// Returns the note to show for a task whose lost node is waited for.
     pub(super) fn node_wait_note(&self, task: &SlotTask) -> Option<String> {
-        let until = self.describe_deadline(self.task_wait_deadline(task)?);
+        let until = self.deadline(self.task_wait_deadline(task)?);
 
         // If the service is pinned to a node that it cannot use, that reason tells the user more.
         if let Some(pin) = &self.input.sharers.pin
@@ -116,16 +117,15 @@ impl Reconciler<'_, '_> {
         Some(format!("waiting for its node until {until}"))
     }
 
-    pub(super) fn describe_deadline(&self, until: Time) -> String {
+    pub(super) fn deadline(&self, until: Time) -> Deadline {
         if until == NEVER {
-            return "it returns or is removed".to_owned();
+            return Deadline(None);
         }
 
         // Rounded to the second, so that repeated plans produce the same text.
         let now = self.input.now;
         let left = until.since(now.time) + Duration::from_millis(500);
         let left_nanos = u64::try_from(left.as_nanos()).unwrap_or(u64::MAX);
-        let until = WallTime(now.wall.0.saturating_add(left_nanos));
-        format!("{} UTC", until.to_string()[..19].replace('T', " "))
+        Deadline(Some(WallTime(now.wall.0.saturating_add(left_nanos))))
     }
 }

@@ -6,33 +6,25 @@ use shoal_protocol::value::SlotTask;
 
 use super::Reconciler;
 use crate::scheduling::orchestrator::template_of;
+use crate::scheduling::orchestrator::wait::Wait;
 use crate::scheduling::scheduler::Refusals;
 
 impl Reconciler<'_, '_> {
     /// Returns the node to which the service is pinned, if any. Returns an error with the reason if tasks have to wait.
-    pub(super) fn pinned_node(&self) -> Result<Option<NodeId>, String> {
+    pub(super) fn pinned_node(&self) -> Result<Option<NodeId>, Wait> {
         let Some(pin) = &self.input.sharers.pin else {
             return Ok(None);
         };
-        let id = pin.node.clone()?;
+        let id = pin.node.clone().map_err(Wait::VolumeOutage)?;
         let Some(filter) = self.request.refusal(id, self.cluster) else {
             return Ok(Some(id));
         };
 
-        let hostname = self
-            .cluster
-            .nodes
-            .get(&id)
-            .map_or("", |node| &node.hostname);
-        let remedy = if pin.allowed.is_empty() {
-            ""
-        } else {
-            "; move it with 'shoal volume move'"
-        };
-        Err(format!(
-            "its data is on node {hostname}, which cannot run it now: {}{remedy}",
-            Refusals::from(filter)
-        ))
+        Err(Wait::PrimaryRefuses {
+            node: self.hostname(id),
+            refusals: Refusals::from(filter),
+            is_movable: !pin.allowed.is_empty(),
+        })
     }
 
     /// Returns true if a task mounts a volume whose data is now on another node, or a copy that is being promoted.

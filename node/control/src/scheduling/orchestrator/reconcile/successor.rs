@@ -17,6 +17,7 @@ use shoal_protocol::{NodeId, TaskState};
 use super::{Reconciler, replicas};
 use crate::scheduling::orchestrator::slot::{is_held_back, should_run};
 use crate::scheduling::orchestrator::usage::resources_of;
+use crate::scheduling::orchestrator::wait::Wait;
 use crate::scheduling::orchestrator::{occupies, template_of};
 use crate::scheduling::scheduler::{self, Placed, Placer, Refusals, Request, TaskResources};
 
@@ -120,7 +121,7 @@ impl Reconciler<'_, '_> {
         name: SlotName,
         slot: &Slot,
         stops_first: bool,
-    ) -> Result<(Placed, bool), String> {
+    ) -> Result<(Placed, bool), Wait> {
         let refusal = match self.place(name, slot, stops_first) {
             Ok(placed) => return Ok((placed, stops_first)),
             Err(refusal) => refusal,
@@ -131,13 +132,13 @@ impl Reconciler<'_, '_> {
         }
 
         let placed = self.place(name, slot, true)?;
-        tracing::info!(slot = %name, refusal, "stopping a task first, as its successor does not fit beside it");
+        tracing::info!(slot = %name, %refusal, "stopping a task first, as its successor does not fit beside it");
         Ok((placed, true))
     }
 
     /// Chooses the node for the next task of a slot, or returns the reason why the task has to wait. In stop-first
     /// order the next task may reuse the resources of the running one.
-    fn place(&mut self, name: SlotName, slot: &Slot, stops_first: bool) -> Result<Placed, String> {
+    fn place(&mut self, name: SlotName, slot: &Slot, stops_first: bool) -> Result<Placed, Wait> {
         let placed = self.choose(name, slot, stops_first)?;
 
         // If an old task of the slot is still stopping on that node, the next task is held back until it has ended.
@@ -156,7 +157,7 @@ impl Reconciler<'_, '_> {
         Ok(placed)
     }
 
-    fn choose(&mut self, name: SlotName, slot: &Slot, stops_first: bool) -> Result<Placed, String> {
+    fn choose(&mut self, name: SlotName, slot: &Slot, stops_first: bool) -> Result<Placed, Wait> {
         let predecessor = if stops_first {
             self.predecessor(slot)
         } else {
@@ -211,13 +212,13 @@ impl Reconciler<'_, '_> {
             (Ok(placed), _) => Ok(placed),
             // An uneven spread is better than a task without a node.
             (Err(_), Some(node)) => Ok(self.assign(node, predecessor)),
-            (Err(refusals), None) => Err(refusals.to_string()),
+            (Err(refusals), None) => Err(Wait::NoSuitableNode(refusals)),
         }
     }
 
     /// Returns the node on which the next task of a slot has to start, or `None` if the scheduler is free to choose.
     /// Returns an error with the reason if the task has to wait.
-    fn required_node(&self, name: SlotName, slot: &Slot) -> Result<Option<NodeId>, String> {
+    fn required_node(&self, name: SlotName, slot: &Slot) -> Result<Option<NodeId>, Wait> {
         if let Some(target) = self.rebalance_target(slot) {
             return target.map(Some);
         }
@@ -225,7 +226,7 @@ impl Reconciler<'_, '_> {
         let chosen = match name {
             SlotName::Replica(_) => self.replica_node(name, slot)?,
             SlotName::Node(id) => match self.request.refusal(id, self.cluster) {
-                Some(filter) => return Err(Refusals::from(filter).to_string()),
+                Some(filter) => return Err(Wait::NoSuitableNode(Refusals::from(filter))),
                 None => Some(id),
             },
         };
@@ -234,7 +235,7 @@ impl Reconciler<'_, '_> {
     }
 
     /// Returns the node to which a replica is tied. The first rule that names a node, or a reason to wait, decides.
-    fn replica_node(&self, name: SlotName, slot: &Slot) -> Result<Option<NodeId>, String> {
+    fn replica_node(&self, name: SlotName, slot: &Slot) -> Result<Option<NodeId>, Wait> {
         if let Some(node) = self.preferred_node(name, slot)? {
             return Ok(Some(node));
         }
@@ -245,7 +246,7 @@ impl Reconciler<'_, '_> {
     }
 
     /// Returns the node to which a rebalancing moves the running task of a slot, or why that node refuses it.
-    fn rebalance_target(&self, slot: &Slot) -> Option<Result<NodeId, String>> {
+    fn rebalance_target(&self, slot: &Slot) -> Option<Result<NodeId, Wait>> {
         let moving = self.desired.moving?;
         let is_moving = slot
             .current()
@@ -255,7 +256,7 @@ impl Reconciler<'_, '_> {
         }
 
         match self.request.refusal(moving.to, self.cluster) {
-            Some(filter) => Some(Err(Refusals::from(filter).to_string())),
+            Some(filter) => Some(Err(Wait::NoSuitableNode(Refusals::from(filter)))),
             None => Some(Ok(moving.to)),
         }
     }

@@ -72,8 +72,10 @@ fn services(context: &Context<'_>) -> Result<Vec<StackService>, Fault> {
     let mut keys_by_name = BTreeMap::new();
 
     for key in depends_on::sorted(definitions)? {
-        let service = service::convert(context, key, &definitions[key])
-            .map_err(|fault| fault.in_service(key))?;
+        let definition = &definitions[key];
+        let written_as = definition.step_of.as_deref().unwrap_or(key);
+        let service = service::convert(context, key, definition)
+            .map_err(|fault| fault.in_service(written_as))?;
         if let Some(other) = keys_by_name.insert(service.spec.name.clone(), key) {
             return Err(same_name(other, &service.spec.name).in_service(key));
         }

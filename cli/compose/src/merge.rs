@@ -146,7 +146,7 @@ fn drivers_differ(old: &Json, new: &Json) -> bool {
 }
 
 /// Rewrites `depends_on` in the long syntax if it is a list.
-fn expand_depends_on(value: &mut Json) {
+pub(crate) fn expand_depends_on(value: &mut Json) {
     if value.is_array() {
         let started = serde_json::json!({"condition": "service_started", "required": true});
         *value = items(value)

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use serde_json::Value as Json;
+use serde_json::{Value as Json, json};
 use shoal_protocol::json::read_value;
 
 use crate::error::Fault;
@@ -17,6 +17,7 @@ use crate::schema::{BUILD, NETWORK, SERVICE, find};
 use crate::tree::{entries, remove, text};
 
 mod deploy;
+mod pre_start;
 mod scalars;
 mod service;
 mod unsupported;
@@ -125,16 +126,25 @@ impl Project {
             name,
             directory,
             mut tree,
-            mut inactive,
+            inactive,
             mut legacy,
         } = merged;
         let version = text(&tree["version"]).to_owned();
 
+        let mut parents = pre_start::expand(&mut tree, &name)?;
         let mut services = read_section("services", remove(&mut tree, "services"), read_service)?;
         for (key, service) in &mut services {
             service.legacy = legacy.remove(key).unwrap_or_default();
+            service.step_of = parents.remove(key);
+            if service.step_of.is_some() {
+                service.unsupported.clear(); // its service reports them
+            }
         }
 
+        // The steps of an inactive service are inactive too, and so are not pruned.
+        let mut inactive = json!({"services": inactive});
+        pre_start::expand(&mut inactive, &name)?;
+        let mut inactive = remove(&mut inactive, "services");
         let definitions = inactive.as_object_mut().into_iter().flatten();
         for keys in definitions.filter_map(|(_, service)| service.as_object_mut()) {
             keys.retain(|key, _| USES.contains(&key.as_str()));

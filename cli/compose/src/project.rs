@@ -12,7 +12,7 @@ use crate::interpolate::{Interpolator, Variables};
 use crate::legacy::Legacy;
 use crate::load::{Loader, Origin, Scope};
 use crate::reader::{ComposeFile, ReadFile, Reader, STDIN};
-use crate::tree::{entries, entries_mut, remove, texts};
+use crate::tree::{entries, entries_mut, items_mut, remove, texts};
 use crate::{budget, dotenv, env_file, normalize, paths, schema, yaml};
 
 /// The default names of a Compose file, in order of preference.
@@ -131,6 +131,15 @@ fn finish_service(
     })?;
     let entrypoint = split_command(reader, key, service, "entrypoint")?;
     let command = split_command(reader, key, service, "command")?;
+
+    for (index, step) in items_mut(service, "pre_start").enumerate() {
+        let within = |fault: Fault| fault.at(index).within("pre_start");
+        env_file::apply(reader, step, origin.directory, &|name| {
+            origin.scope.get(name)
+        })
+        .map_err(within)?;
+        split_command(reader, key, step, "command").map_err(within)?;
+    }
 
     Ok(Legacy {
         environment,

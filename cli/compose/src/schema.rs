@@ -288,10 +288,7 @@ pub(crate) const SERVICE: &[Field] = &[
         "post_start",
         "a cluster runs no hooks: put the command into the image's entrypoint",
     ),
-    refused(
-        "pre_start",
-        "a cluster runs no hooks: put the command into the image's entrypoint",
-    ),
+    field("pre_start", Objects(PRE_START)),
     refused(
         "pre_stop",
         "a cluster runs no hooks: handle the stop signal in the application",
@@ -305,6 +302,17 @@ pub(crate) const SERVICE: &[Field] = &[
         "volumes_from",
         "define a volume under the top-level volumes, and mount it in both services",
     ),
+];
+
+/// A step of `pre_start`.
+const PRE_START: &[Field] = &[
+    with_zero("command", Command),
+    field("image", Text),
+    field("user", Text),
+    with_zero("privileged", Bool),
+    field("working_dir", Text),
+    field("environment", Environment),
+    field("per_replica", Bool),
 ];
 
 /// The `build` section. Other keys are kept unchecked, since they only matter to a build.

@@ -10,6 +10,7 @@ use crate::schema::Kind;
 mod compose_keys;
 mod differences;
 mod mutated_files;
+mod pre_start;
 mod reading;
 
 /// A project in `/srv/app`.
@@ -685,6 +686,7 @@ fn every_key_has_an_effect_or_a_warning() {
         ("mem_reservation", "64m"),
         ("networks", "{default: {aliases: [x]}}"),
         ("ports", "[80]"),
+        ("pre_start", "[{command: x}]"),
         ("restart", "on-failure"),
         ("tmpfs", "/x"),
         ("cpu_quota", "5000"),
@@ -727,7 +729,9 @@ fn every_key_has_an_effect_or_a_warning() {
                 let is_same = |service: &StackService| {
                     service.spec == base.services[0].spec && service.build.is_none()
                 };
-                let has_effect = !stack.services.iter().any(is_same) || !warnings.is_empty();
+                let has_effect = stack.services.len() != 1
+                    || !stack.services.iter().any(is_same)
+                    || !warnings.is_empty();
                 assert!(has_effect, "{}: {value} is forgotten", field.name);
             }
             Err(reason) => {

@@ -90,6 +90,9 @@ pub(crate) struct Service {
     /// How `docker stack` interprets its variables and commands.
     #[serde(skip)]
     pub(crate) legacy: Legacy,
+    /// For a step of `pre_start`, the key of the service that it precedes.
+    #[serde(skip)]
+    pub(crate) step_of: Option<String>,
 }
 
 impl Service {

@@ -20,6 +20,7 @@ mod plan;
 mod reachability;
 mod release;
 mod service;
+mod service_state;
 mod stats;
 mod status_text;
 mod swarm;
@@ -49,6 +50,7 @@ pub use service::{
     Endpoint, JobStatus, PlannedMove, RebalanceStatus, ScheduleStatus, Service, ServiceStatus,
     UpdateStatus, VirtualIp,
 };
+pub use service_state::{Blocker, ServiceState, ServiceStates, TaskSummary};
 pub use stats::{
     BlockIo, BlockIoStats, ContainerStats, CpuStats, CpuUsage, InterfaceStats, MemoryStats,
     PidsStats, Throttling,

@@ -155,6 +155,13 @@ impl ServiceSpec {
         !self.mode.is_job() && self.task_template.restart_policy.condition != RestartCondition::Any
     }
 
+    /// Returns true for a step of a release that other services wait for. Its work may not be safe to repeat, so a task
+    /// that may have started stays on its node.
+    pub fn is_migration(&self) -> bool {
+        self.labels
+            .contains_key(crate::labels::table::MIGRATION.name)
+    }
+
     /// Returns the policy for updates.
     pub fn update_policy(&self) -> UpdateConfig {
         UpdateConfig::effective(self.update_config.as_ref())

@@ -297,8 +297,8 @@ pub struct ServiceObject {
     /// JSON of [`crate::spec::ServiceSpec`], as the user sent it.
     pub spec: String,
     /// The spec that a rollback restores: the one before the last write. While an update is unfinished, it has the task
-    /// template from before that update. `None` if the service was never changed, or was rolled back from a failed
-    /// version.
+    /// template from before that update. `None` if the service was never changed, was rolled back from a failed
+    /// version, or has no earlier version that ran.
     pub previous_spec: Option<String>,
     /// True if the last update is a rollback, for which the rollback policy applies.
     pub rolled_back: bool,
@@ -333,6 +333,16 @@ impl ServiceObject {
     /// Returns the stored progress if it belongs to the last update.
     pub fn progress_of_update<'a>(&self, stored: Option<&'a Progress>) -> Option<&'a Progress> {
         stored.filter(|progress| progress.index == self.update_index())
+    }
+
+    /// Returns the progress that clients see. A failed update stays visible until its rollback has progress of its own,
+    /// or a client would take the restored version for a success.
+    pub fn shown_progress<'a>(&self, stored: Option<&'a Progress>) -> Option<&'a Progress> {
+        let is_failure = stored?.state == UpdateState::RollbackStarted;
+        if self.rolled_back && is_failure {
+            return stored;
+        }
+        self.progress_of_update(stored)
     }
 
     /// Returns the registry credentials for tasks that were created when the service had this index.

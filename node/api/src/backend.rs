@@ -21,7 +21,8 @@ use shoal_control::storage::volumes::{PlannedPromotion, promotion};
 use shoal_identity::{Backup, Purpose, UnlockKey};
 use shoal_protocol::docker_api::KnownVolume;
 use shoal_protocol::docker_api::{
-    ContainerStats, DiskSpace, JoinTokens, PeerLink, RebalanceStatus, TaskReachability,
+    ContainerStats, DiskSpace, JoinTokens, PeerLink, RebalanceStatus, ServiceStates,
+    TaskReachability,
 };
 use shoal_protocol::http::{CheckRequest, CheckResult, HttpRoute, RenewRequest};
 use shoal_protocol::object::Sealed;
@@ -233,6 +234,13 @@ pub trait ShoalBackend {
 
     /// Returns the state of a service's rebalancing or, if none is active, the moves that one would make.
     async fn rebalance_status(&self, service: ServiceId) -> Result<RebalanceStatus, ApiError>;
+
+    /// Returns the facts by which a release judges the services of a `stack`, and the one with the ID `service`.
+    async fn service_states(
+        &self,
+        stack: Option<String>,
+        service: Option<ServiceId>,
+    ) -> Result<ServiceStates, ApiError>;
 
     /// Returns a backup from which the cluster can be restored. Fails on workers.
     async fn backup(&self) -> Result<Backup, ApiError>;

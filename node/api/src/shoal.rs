@@ -45,6 +45,7 @@ pub(super) fn routes(api: &Api) -> Router<Api> {
         )
         .route("/shoal/release", post(release::write))
         .route("/shoal/release/hold", post(release::hold))
+        .route("/shoal/release/state", get(release::state))
         .route("/shoal/routes", get(http_routes::list))
         .route("/shoal/routes/ca", get(http_routes::private_root))
         .route("/shoal/routes/check", post(http_routes::check))

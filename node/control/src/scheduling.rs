@@ -10,4 +10,5 @@ pub mod provisional;
 pub(crate) mod rebalance;
 pub mod schedule;
 pub mod scheduler;
+pub(crate) mod service_state;
 pub mod updater;

@@ -16,7 +16,7 @@ use crate::balancer::{Upstream, UpstreamKey};
 use crate::error::Error;
 use crate::probe;
 use crate::router::{ActiveRoute, Router};
-use crate::table::Route;
+use crate::table::{Backend, Route};
 use crate::worker::{Shared, Worker};
 
 /// A task that has passed is probed this many times less often, as probes may count towards its rate limits.
@@ -181,6 +181,17 @@ pub(crate) async fn check(shared: Arc<Shared>, route: Route) -> Outcome {
         return Outcome::Silent(Error::Unavailable);
     };
 
+    // A release may have broken the old version on purpose, as by a new password. Then its successor counts.
+    let outcome = check_backend(&shared, &route, backend).await;
+    let mut backends = route.backends.iter();
+    let held = backends.find(|backend| backend.rollout.role == Role::Held && !backend.suspect);
+    match (outcome, held) {
+        (Outcome::Status(500..), Some(held)) => check_backend(&shared, &route, held).await,
+        (outcome, _) => outcome,
+    }
+}
+
+async fn check_backend(shared: &Shared, route: &Route, backend: &Backend) -> Outcome {
     let server_name = ServerName::try_from(route.host.clone()).ok();
     let buffers = shared.budgets.buffers.share();
     // The route need not be in the table, so the backend gets a temporary state. It has pools for 0 workers, because a
@@ -193,7 +204,7 @@ pub(crate) async fn check(shared: Arc<Shared>, route: Route) -> Outcome {
         0,
         Instant::now(),
     );
-    visit(&shared, &route, &backend).await
+    visit(shared, route, &backend).await
 }
 
 async fn visit(shared: &Shared, route: &Route, backend: &Upstream) -> Outcome {

@@ -37,7 +37,8 @@ use shoal_control::storage::images::spares::{Keepers, Spare, stand_in};
 use shoal_control::storage::volumes::{PlannedPromotion, health, promotion};
 use shoal_identity::{Backup, Purpose, UnlockKey};
 use shoal_protocol::docker_api::{
-    ContainerStats, DiskSpace, JoinTokens, KnownVolume, PeerLink, RebalanceStatus, TaskReachability,
+    ContainerStats, DiskSpace, JoinTokens, KnownVolume, PeerLink, RebalanceStatus, ServiceStates,
+    TaskReachability,
 };
 use shoal_protocol::http::{CheckRequest, CheckResult, HttpRoute, RenewRequest};
 use shoal_protocol::lease::LeaseId;
@@ -609,6 +610,20 @@ impl ShoalBackend for NodeBackend {
     async fn rebalance_status(&self, service: ServiceId) -> Result<RebalanceStatus, ApiError> {
         self.read_control(move |control, _| control.rebalance_status(service))
             .await
+    }
+
+    async fn service_states(
+        &self,
+        stack: Option<String>,
+        service: Option<ServiceId>,
+    ) -> Result<ServiceStates, ApiError> {
+        self.read_control(move |control, now| {
+            let is_selected = |id, spec: &ServiceSpec| {
+                service == Some(id) || stack.is_some() && spec.stack() == stack.as_deref()
+            };
+            control.service_states(is_selected, now.time)
+        })
+        .await
     }
 
     async fn backup(&self) -> Result<Backup, ApiError> {

@@ -104,6 +104,13 @@ pub const IMPLIED_PARALLELISM: Label = internal(
     "its file does not set the pace of updates, so they start one extra task per node",
 );
 
+/// See [`crate::spec::ServiceSpec::is_migration`].
+pub const MIGRATION: Label = internal(
+    "shoal.stack.migration",
+    Place::Service,
+    "another service waits for it to complete, so its task is neither moved nor started again",
+);
+
 /// Marks the lock of a stack that a newer command may take.
 pub const LOCK_WAITS_FOR: Label = internal(
     "shoal.stack.waits-for",
@@ -399,6 +406,7 @@ pub const ALL: &[Label] = &[
     DATA_OF,
     IMPLIED_ORDER,
     IMPLIED_PARALLELISM,
+    MIGRATION,
     internal(
         "shoal.network.id",
         Place::Network,

@@ -37,7 +37,9 @@ pub(crate) fn service(view: &ServiceView, extras: Extras) -> Service {
 
     let update_status = match &view.unreadable {
         Some(reason) => Some(unreadable(reason)),
-        None => shown_progress(view).map(update_status),
+        None => object
+            .shown_progress(view.progress.as_ref())
+            .map(update_status),
     };
 
     Service {
@@ -130,16 +132,6 @@ fn endpoint(view: &ServiceView) -> Endpoint {
         ports: view.object.ports.clone(),
         virtual_ips: view.addresses.clone(),
     }
-}
-
-/// Returns the progress of the current spec's update. A failed update stays visible until its rollback has progress of its
-/// own, or a client would take the restored version for a success.
-fn shown_progress(view: &ServiceView) -> Option<&Progress> {
-    let stored = view.progress.as_ref()?;
-    if view.object.rolled_back && stored.state == UpdateState::RollbackStarted {
-        return Some(stored);
-    }
-    view.object.progress_of_update(Some(stored))
 }
 
 fn update_status(progress: &Progress) -> UpdateStatus {

@@ -12,7 +12,7 @@ use crate::ApiError;
 /// segments.
 ///
 /// As in the whole API, secrets expose their names and labels, never their data. The tokens in `/swarm` are left out.
-const ALLOWED_PATHS: [&str; 48] = [
+const ALLOWED_PATHS: [&str; 49] = [
     "/",
     "/shoal/data",
     "/shoal/disks",
@@ -20,6 +20,7 @@ const ALLOWED_PATHS: [&str; 48] = [
     "/shoal/links",
     "/shoal/page",
     "/shoal/page/log/*",
+    "/shoal/release/state",
     "/shoal/routes",
     "/shoal/routes/ca",
     "/shoal/services/*/logs",

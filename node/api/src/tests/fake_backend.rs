@@ -439,6 +439,14 @@ impl ShoalBackend for FakeBackend {
         Err(ApiError::unsupported("rebalancing"))
     }
 
+    async fn service_states(
+        &self,
+        _: Option<String>,
+        _: Option<ServiceId>,
+    ) -> Result<shoal_protocol::docker_api::ServiceStates, ApiError> {
+        Err(ApiError::unsupported("the state of a release"))
+    }
+
     async fn backup(&self) -> Result<Backup, ApiError> {
         let store = self.store.lock();
         let records = store.keys().filter_map(|key| store.record(key)).collect();

@@ -1,17 +1,93 @@
-//! The state of a guarded update that both the orchestrator and the endpoints need: whether one is in progress,
-//! and the verdicts of the ingress nodes on its tasks.
+//! The state of a guarded update that the orchestrator, the endpoints and releases need: whether the guard applies,
+//! whether an update is in progress, and the verdicts of the ingress nodes on its tasks.
 
 use std::collections::BTreeMap;
 
-use shoal_protocol::spec::ServiceSpec;
-use shoal_protocol::value::{UpdateState, Verdict};
+use shoal_protocol::http::labels;
+use shoal_protocol::record::SlotName;
+use shoal_protocol::spec::data_class::Observed;
+use shoal_protocol::spec::guard::Guard;
+use shoal_protocol::spec::image_volumes::Owner;
+use shoal_protocol::spec::{ServiceSpec, UpdateOrder};
+use shoal_protocol::value::{TaskReport, UpdateState, Verdict};
 use shoal_protocol::{Level, ServiceId, TaskId};
 
 use crate::network::http::declared::{ingress_nodes, routes_of};
 use crate::state::store::Store;
+use crate::storage::data::{FIRST_SLOT, writers};
 
 /// The verdict on each task that has one.
 pub type Verdicts = BTreeMap<TaskId, Verdict>;
+
+/// What the tasks of a service have shown about it, beyond its spec.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Traits {
+    pub(crate) storage: Observed,
+    /// True if it has no route, and its tasks are known to listen on no port.
+    pub(crate) is_worker: bool,
+}
+
+impl Traits {
+    /// Gathers the traits from the `reports` of a service's tasks, the newest of each slot first. `volumes` are those
+    /// of all nodes.
+    pub(crate) fn gather<'a>(
+        (service, spec): (ServiceId, &ServiceSpec),
+        reports: impl Iterator<Item = (SlotName, &'a TaskReport)>,
+        mut volumes: impl Iterator<Item = &'a String>,
+    ) -> Self {
+        let mut traits = Self::default();
+        let mut mounted = None;
+        let mut listens = None;
+        for (slot, report) in reports {
+            traits.storage.keeps_data |= report.keeps_data;
+            if slot == FIRST_SLOT {
+                mounted = mounted.or(report.unnamed_volumes.as_ref());
+            }
+            if let Some(startup) = &report.startup {
+                listens = listens.max(Some(!startup.ports.is_empty()));
+            }
+        }
+
+        // Nodes may also have volumes of an earlier image, which only the report of the last task tells apart.
+        if let Some(owner) = Owner::of_slot(service, &spec.name, &spec.labels, FIRST_SLOT) {
+            traits.storage.has_image_volumes = match mounted {
+                Some(mounted) => mounted.values().any(|volume| owner.has(volume)),
+                None => volumes.any(|volume| owner.has(volume)),
+            };
+        }
+        traits.is_worker =
+            listens == Some(false) && labels::of_routes(&spec.labels).next().is_none();
+        traits
+    }
+
+    /// Gathers the traits of a service in the replicated state.
+    pub(crate) fn stored(service: ServiceId, spec: &ServiceSpec, store: &Store) -> Self {
+        let reports = store.slots(service).flat_map(|(name, slot)| {
+            let tasks = slot.tasks.iter();
+            tasks.filter_map(move |task| Some((name, store.report(task.node?, task.id)?)))
+        });
+        let statuses = store.listed().filter_map(|node| store.node_status(node));
+        let volumes = statuses.flat_map(|status| status.volumes.keys());
+        Self::gather((service, spec), reports, volumes)
+    }
+
+    /// Returns true if the data of the service allows only one task of each slot at a time.
+    pub(crate) fn has_one_writer(&self, spec: &ServiceSpec) -> bool {
+        writers::needs_stop_first(spec, self.storage)
+    }
+
+    /// Returns true if the service has a guard that nobody asked for, and that does not suit it. Such a guard must
+    /// neither stop a process that is slow to migrate its data, nor run a worker twice.
+    pub(crate) fn has_lapsed(&self, spec: &ServiceSpec) -> bool {
+        let starts_first = spec.update_policy().order == UpdateOrder::StartFirst;
+        spec.has_default_guard() && (self.is_worker || starts_first && self.has_one_writer(spec))
+    }
+
+    /// Returns the guard that applies to the updates of the service.
+    pub(crate) fn guard(&self, spec: &ServiceSpec) -> Option<Guard> {
+        spec.guard().filter(|_| !self.has_lapsed(spec))
+    }
+}
 
 /// Returns the verdicts on the new tasks of a service, or `None` unless they are being judged by their responses.
 pub fn verdicts(service: ServiceId, store: &Store) -> Option<Verdicts> {
@@ -63,7 +139,7 @@ pub(crate) fn is_guarding(service: ServiceId, store: &Store) -> bool {
         && !object.rolled_back
         && !object.skips_checks
         && store.level() >= Level::GUARDED_UPDATES
-        && spec.guard().is_some()
+        && Traits::stored(service, spec, store).guard(spec).is_some()
 }
 
 /// Returns the template that a guarded service returns to, while it is rolled back from a version that never completed

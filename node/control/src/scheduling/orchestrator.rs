@@ -14,6 +14,7 @@
 //! The planner relies on each node to stop and remove every task that is no longer in any slot.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::schedule::{INGRESS_NODES_VARIABLE, TIME_VARIABLE};
@@ -55,6 +56,9 @@ use reconcile::Reconciler;
 /// Upper bound on the slots that one plan creates. The rest follow with the next plan, which is due at once.
 pub const SLOTS_CREATED_MAX: usize = 5_000;
 
+/// Time for which a node has to be back before its reports count. Until then they may be from before a reboot.
+pub(crate) const REPORTS_TRUSTED_AFTER: Duration = Duration::from_secs(2);
+
 /// The desired state of a service, parsed from its object.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Desired {
@@ -68,6 +72,8 @@ pub struct Desired {
     pub spec: ServiceSpec,
     /// True if the spec is the service's previous one, restored by a rollback.
     pub rolled_back: bool,
+    /// True if the service has a spec to roll back to.
+    pub has_previous: bool,
     /// True if the last update changed the tasks and has no progress record yet.
     pub has_new_tasks: bool,
     /// JSON of the task template.
@@ -124,6 +130,7 @@ impl Desired {
             update: object.update_index(),
             updated: object.updated,
             rolled_back: object.rolled_back,
+            has_previous: object.previous_spec.is_some(),
             has_new_tasks,
             template: spec.task_template.to_json(),
             spec,

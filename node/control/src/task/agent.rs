@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
+use shoal_protocol::labels::table::MIGRATION;
 use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::guard::UPDATE;
 use shoal_protocol::spec::{LABEL_STACK, OnNodeLoss, PublishedPort, TaskTemplate};
@@ -76,6 +77,8 @@ pub struct Agent {
     ended: BTreeMap<TaskId, TaskReport>,
     /// The tasks that had not been reported as running when the daemon started.
     unready: BTreeSet<TaskId>,
+    /// The tasks that had a container before the daemon started, and had not ended.
+    created: BTreeSet<TaskId>,
     /// How the tasks had started that ran when the daemon started.
     startups: BTreeMap<TaskId, Startup>,
     /// The last time at which the lease of a volume was seen to have expired.
@@ -96,6 +99,7 @@ impl Agent {
             calls: VecDeque::new(),
             ended: BTreeMap::new(),
             unready: BTreeSet::new(),
+            created: BTreeSet::new(),
             startups: BTreeMap::new(),
             lease_expired: None,
         }
@@ -105,6 +109,10 @@ impl Agent {
     /// ended, why some were never started, or which have yet to open their ports.
     pub fn restore_reports(&mut self, reports: BTreeMap<TaskId, TaskReport>) {
         for (task, report) in reports {
+            if !report.state.is_terminal() && !report.container_id.is_empty() {
+                self.created.insert(task);
+            }
+
             if report.state.is_terminal() {
                 self.ended.insert(task, report);
             } else if report.state < TaskState::Running {
@@ -394,11 +402,26 @@ impl Agent {
             return;
         };
         let admission = self.check_admission(task, entry, wanted);
+        let is_migration = wanted
+            .annotations
+            .as_ref()
+            .is_ok_and(|service| service.labels.contains_key(MIGRATION.name));
         let is_assignment_complete = wanted.annotations.is_ok() && wanted.attachments.is_ok();
 
         let Some(entry) = self.tasks.get_mut(&task) else {
             return;
         };
+
+        // Any other task starts again if a reboot has removed its container.
+        if is_migration && self.created.contains(&task) && entry.life.container == Container::Absent
+        {
+            tracing::warn!(task = %task.short(), "not starting a migration again whose container is gone");
+            return entry.life.fail(
+                TaskState::Failed,
+                "its container was lost in a restart of its node",
+                now,
+            );
+        }
 
         match admission {
             Admission::Admit => {

@@ -125,11 +125,13 @@ impl Readiness {
 
     fn on_expected_closed(&mut self, port: u16, listeners: &[SocketAddr], waited: Duration) {
         let expected = &self.expected;
-        let has_moved =
-            !expected.are_exact && listeners.iter().any(|address| !address.ip().is_loopback());
+        // The predecessor's ports come from such a list, and not from a connection, which tries only one address.
+        let listens = listeners.iter().any(|address| {
+            !address.ip().is_loopback() && (address.port() == port || !expected.are_exact)
+        });
         let is_late = waited >= expected.timeout;
 
-        if has_moved || (is_late && !expected.are_required) {
+        if listens || (is_late && !expected.are_required) {
             self.open.insert(port);
         } else if is_late {
             self.diagnosis = Some(format!(
@@ -196,6 +198,9 @@ mod tests {
             (false, true, "[::]:81", 1, true, false),
             (false, true, "127.0.0.1:80", 1, false, false),
             (true, true, "[::]:81", 60, false, true),
+            (true, true, "[::]:80", 1, true, false),
+            (true, true, "10.0.1.7:80", 1, true, false),
+            (true, true, "[::1]:80", 60, false, true),
         ] {
             let mut readiness = Readiness::default();
             readiness.set_ports(&BTreeSet::new());

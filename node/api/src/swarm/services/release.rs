@@ -1,8 +1,12 @@
-//! `/shoal/release`: the holds of a deployment, and its changes of several services at once.
+//! `/shoal/release`: the holds of a deployment, its changes of several services at once, and the state that it is
+//! judged by.
 
 use axum::Json;
-use axum::extract::State;
-use shoal_protocol::docker_api::{Created, HoldRequest, ReleaseRequest, ReleasedService};
+use axum::extract::{Query, State};
+use serde::Deserialize;
+use shoal_protocol::docker_api::{
+    Created, HoldRequest, ReleaseRequest, ReleasedService, ServiceStates,
+};
 use shoal_protocol::write::Write;
 use shoal_protocol::write::release::{Release, ServiceChange};
 use shoal_protocol::{Level, ServiceId};
@@ -11,6 +15,32 @@ use crate::local::registry;
 use crate::server::query;
 use crate::snapshot::SnapshotQuery;
 use crate::{Api, ApiError};
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct StateQuery {
+    stack: Option<String>,
+    /// The ID of a service.
+    service: Option<String>,
+}
+
+/// `GET /shoal/release/state`. A service that does not exist is left out, since 404 would mean an older daemon.
+pub(crate) async fn state(
+    State(api): State<Api>,
+    Query(query): Query<StateQuery>,
+) -> Result<Json<ServiceStates>, ApiError> {
+    let service = query.service.map(|id| id.parse()).transpose();
+    let service =
+        service.map_err(|_| ApiError::invalid("the parameter service has to be a full ID"))?;
+    if query.stack.is_none() && service.is_none() {
+        return Err(ApiError::invalid(
+            "name a stack or a service, as in ?stack=NAME",
+        ));
+    }
+    api.backend
+        .service_states(query.stack, service)
+        .await
+        .map(Json)
+}
 
 /// `POST /shoal/release/hold`.
 pub(crate) async fn hold(State(api): State<Api>, body: String) -> Result<Json<()>, ApiError> {

@@ -1,18 +1,49 @@
-//! Supplies schedules and rebalancing with their inputs from other parts: the lease, the voters' time and the nodes.
+//! Supplies schedules, rebalancing and releases with their inputs from other parts: the lease, the voters' time and the nodes.
 
-use shoal_protocol::docker_api::RebalanceStatus;
+use shoal_protocol::docker_api::{RebalanceStatus, ServiceStates};
 use shoal_protocol::lease::LeaseId;
-use shoal_protocol::{Now, ServiceId};
+use shoal_protocol::spec::ServiceSpec;
+use shoal_protocol::{Now, ServiceId, Time};
 
 use crate::core::Control;
 use crate::core::catalog::timed_writes::TimedWrites;
 use crate::core::shard::planner;
+use crate::membership::view::Health;
+use crate::scheduling::orchestrator::REPORTS_TRUSTED_AFTER;
 use crate::scheduling::rebalance;
 use crate::scheduling::schedule;
+use crate::scheduling::service_state::View;
 use crate::status::alerts;
 use crate::status::findings::Findings;
 
 impl Control {
+    /// Returns the facts by which a release judges the services that `is_selected` accepts.
+    pub fn service_states(
+        &self,
+        is_selected: impl Fn(ServiceId, &ServiceSpec) -> bool,
+        now: Time,
+    ) -> ServiceStates {
+        let is_current = |node| {
+            let since = self.nodes.alive_since(node);
+            self.nodes.health(node) == Health::Alive
+                && since.is_none_or(|since| now >= since + REPORTS_TRUSTED_AFTER)
+        };
+        let view = View {
+            store: self.store(),
+            health: &|node| self.nodes.health(node),
+            is_current: &is_current,
+        };
+
+        let selected = self
+            .store()
+            .services()
+            .filter(|(id, _, spec)| is_selected(*id, spec));
+        ServiceStates {
+            has_quorum: self.has_quorum(now),
+            services: selected.filter_map(|(id, ..)| view.service(id)).collect(),
+        }
+    }
+
     /// Returns the state of a service's rebalancing or, if none is active, the moves that one would make.
     pub fn rebalance_status(&self, service: ServiceId) -> RebalanceStatus {
         rebalance::status(service, self.store(), || {

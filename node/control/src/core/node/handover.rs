@@ -19,7 +19,8 @@ pub(crate) fn pending(store: &Store, me: NodeId) -> usize {
         .count()
 }
 
-/// Returns whether the shutdown should wait for a task: it has not ended, and another node can take it over.
+/// Returns whether the shutdown should wait for a task: it has not ended, and another node can take it over
+/// or it is a migration.
 fn is_pending(
     store: &Store,
     me: NodeId,
@@ -36,6 +37,11 @@ fn is_pending(
     };
     if has_ended || spec.mode.is_job() {
         return false;
+    }
+
+    // A migration is not moved, so it gets the time of the handover to finish.
+    if spec.is_migration() {
+        return true;
     }
 
     // No other node can run the replacement, so waiting would not help.

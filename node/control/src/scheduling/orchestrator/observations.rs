@@ -20,6 +20,9 @@ const FAILURES_WINDOW: Duration = Duration::from_secs(5 * 60);
 /// be loaded meanwhile.
 const REJECTION_WINDOW: Duration = Duration::from_secs(60);
 
+/// Number of refusals by one node that count against a version. Each next task avoids that node, so no other takes it.
+const REFUSALS_MAX: usize = 4;
+
 /// Upper bound on the restarts that are remembered for each slot.
 const RESTARTS_MAX: usize = 1_000;
 
@@ -52,6 +55,8 @@ pub struct Observations {
     /// Tasks that have failed the current update.
     update_failures: BTreeSet<TaskId>,
     update_failed_last: Option<TaskId>,
+    /// The service index of an update, and how often each node has failed to start one of its tasks.
+    refusals: (u64, BTreeMap<NodeId, usize>),
 }
 
 impl Observations {
@@ -65,6 +70,26 @@ impl Observations {
 
     pub(super) fn note_rejection(&mut self, node: NodeId, now: Time) {
         self.rejected.insert(node, now);
+    }
+
+    /// Records that a node has failed to start a task of the update with this index.
+    pub(super) fn note_refusal(&mut self, index: u64, node: NodeId, now: Time) {
+        if self.refusals.0 != index {
+            self.refusals = (index, BTreeMap::new());
+        }
+        *self.refusals.1.entry(node).or_default() += 1;
+        self.note_rejection(node, now);
+    }
+
+    /// Returns whether the refusals of an update's tasks are the fault of its version, rather than of one node.
+    pub(super) fn is_version_refused(&self, index: u64) -> bool {
+        let (update, by_node) = &self.refusals;
+        *update == index && (by_node.len() > 1 || by_node.values().sum::<usize>() >= REFUSALS_MAX)
+    }
+
+    /// Returns whether a task has been counted as a failure of an update.
+    pub(super) fn has_failed_update(&self, task: TaskId) -> bool {
+        self.update_failures.contains(&task)
     }
 
     /// Returns the times at which tasks of a slot were restarted, counting only tasks made for `index`.

@@ -21,6 +21,7 @@ mod image_volumes;
 mod jobs;
 mod locality;
 mod node_loss;
+mod releases;
 mod replacement;
 mod restarts;
 mod spread;
@@ -102,7 +103,10 @@ impl World {
             .as_ref()
             .map_or(0, |desired| desired.index.max(desired.update))
             + 1;
-        self.desired = Some(Desired::parse(&self.object(spec, index), None).unwrap());
+        self.desired = Some(Desired {
+            has_previous: self.desired.is_some(),
+            ..Desired::parse(&self.object(spec, index), None).unwrap()
+        });
     }
 
     fn object(&self, spec: &str, index: u64) -> ServiceObject {
@@ -354,6 +358,7 @@ impl World {
         let ended = TaskReport {
             keeps_data: self.keeps_data,
             since: self.now.wall,
+            exit_code: (state == TaskState::Failed).then_some(1),
             ..report(state, error)
         };
         self.reports.insert((task.node.unwrap(), task.id), ended);

@@ -39,7 +39,7 @@ pub struct Original<'a> {
 /// The reason why no other node may run a task without a quorum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Excluded {
-    /// It belongs to a job, whose work must not be done twice.
+    /// It belongs to a job or a migration, whose work must not be done twice.
     Job,
     /// It belongs to a global service, and so is tied to its node.
     Global,
@@ -71,10 +71,14 @@ impl<'a> Original<'a> {
         self.slot.current().any(|task| task.id == self.task.id)
     }
 
+    fn runs_once(&self) -> bool {
+        self.spec.mode.is_job() || self.spec.is_migration()
+    }
+
     /// Returns the grace period of the service's own policy: how long the task's node has to be unreachable before
     /// another node covers for the task.
     pub fn grace_period(&self) -> Result<Duration, Excluded> {
-        if self.spec.mode.is_job() {
+        if self.runs_once() {
             return Err(Excluded::Job);
         }
         if matches!(self.name, SlotName::Node(_)) {
@@ -103,7 +107,7 @@ impl<'a> Original<'a> {
     /// Returns whether the task's own node may start it again. `is_after_boot` is true if the node has not reached a
     /// majority since its daemon started, so that anything may have happened while it was off.
     pub fn may_restart(&self, is_after_boot: bool) -> bool {
-        if self.spec.mode.is_job() {
+        if self.runs_once() {
             return false;
         }
 

@@ -201,6 +201,12 @@ pub const ENDPOINTS: &[Endpoint] = &[
             json!({"Services": [{"ID": "a", "Version": 1, "Spec": spec}], "Token": 1, "Held": ["a"]}),
         )
     }),
+    node("GET", "/shoal/release/state", |_| {
+        query(
+            NO_NAMES,
+            vec![("stack", json!("a")), ("service", json!("<service>"))],
+        )
+    }),
     node("POST", "/shoal/release/hold", |_| {
         body(
             NO_NAMES,

@@ -4,10 +4,11 @@
 //! must neither end the monitoring of a new version nor make it the rollback target. That target is always a known good
 //! version, never one whose update did not complete.
 
-use shoal_protocol::ServiceId;
+use shoal_protocol::docker_api::TaskBlocker;
 use shoal_protocol::object::Sealed;
 use shoal_protocol::spec::ServiceSpec;
 use shoal_protocol::value::{ServiceObject, UpdateState};
+use shoal_protocol::{ServiceId, TaskState};
 
 use crate::state::store::Store;
 
@@ -44,6 +45,7 @@ pub(super) fn history(
     let credentials = current.credentials.clone();
     let is_known_good = is_known_good(id, current, store);
     let (previous_spec, previous_credentials) = match (is_known_good, rollback) {
+        (_, false) if has_never_run(id, current, spec, store) => (None, credentials),
         (true, _) => (Some(current.spec.clone()), credentials),
         // The tasks that the rollback replaces may still need their credentials.
         (false, true) => (None, credentials),
@@ -83,6 +85,43 @@ fn is_known_good(id: ServiceId, current: &ServiceObject, store: &Store) -> bool 
             current.rolled_back || !replaces_tasks || !has_older_tasks(id, current, store)
         }
     }
+}
+
+/// Returns whether a service of a stack has only had versions that failed to run, and `next` is another one. A rollback
+/// would only hide the new version's failure behind the old one's. Other services keep Swarm's behaviour.
+fn has_never_run(
+    id: ServiceId,
+    current: &ServiceObject,
+    next: &ServiceSpec,
+    store: &Store,
+) -> bool {
+    let is_new_version = store
+        .service_spec(id)
+        .is_some_and(|spec| !next.has_same_tasks(spec));
+    if !next.checks_readiness()
+        || !is_new_version
+        || current.previous_spec.is_some()
+        || current.rolled_back
+    {
+        return false;
+    }
+
+    let mut has_failed = false;
+    for task in store.slots(id).flat_map(|(_, slot)| &slot.tasks) {
+        let Some(report) = task.node.and_then(|node| store.report(node, task.id)) else {
+            continue;
+        };
+        match report.state {
+            TaskState::Running | TaskState::Complete => return false,
+            TaskState::Failed | TaskState::Rejected => has_failed = true,
+            TaskState::Starting => {
+                has_failed |= TaskBlocker::parse(&report.error) == Some(TaskBlocker::NotListening);
+            }
+            _ if task.last_seen == Some(TaskState::Running) => return false,
+            _ => {}
+        }
+    }
+    has_failed
 }
 
 /// An update that a write of its service leaves unfinished: it continues, or stays paused.

@@ -4,16 +4,16 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use shoal_protocol::record::SlotName;
-use shoal_protocol::spec::{FailureAction, Transport};
+use shoal_protocol::spec::{FailureAction, ServiceSpec, Transport};
 use shoal_protocol::value::{SlotTask, Startup};
 use shoal_protocol::{ServiceId, TaskState};
 
 use crate::state::store::Store;
 use crate::task::readiness::{ExpectedPorts, NOWHERE_GRACE};
 
-/// The kernel may have chosen a port from here on, so that it differs for each task. Source: ip(7),
-/// `ip_local_port_range`.
-const EPHEMERAL_MIN: u16 = 32768;
+/// The setting for the ports that the kernel chooses from, and its default in a new network namespace. Source: ip(7).
+const EPHEMERAL_SYSCTL: &str = "net.ipv4.ip_local_port_range";
+const EPHEMERAL_MIN_DEFAULT: u16 = 32768;
 
 pub(super) fn of_task(
     store: &Store,
@@ -58,7 +58,11 @@ fn inherited(
         && !object.rolled_back
         && !object.skips_checks
         && spec.update_policy().failure_action != FailureAction::Continue;
-    let fixed: BTreeSet<u16> = startup.ports.range(..EPHEMERAL_MIN).copied().collect();
+    let fixed: BTreeSet<u16> = startup
+        .ports
+        .range(..ephemeral_min(spec))
+        .copied()
+        .collect();
 
     Some(ExpectedPorts {
         are_exact: are_required && spec.is_guarded() && !fixed.is_empty(),
@@ -70,6 +74,17 @@ fn inherited(
         timeout: spec.start_timeout(Duration::from_secs(startup.seconds.into())),
         are_required,
     })
+}
+
+/// Returns the lowest port that the kernel may have chosen for a task, so that its successor gets another.
+fn ephemeral_min(spec: &ServiceSpec) -> u16 {
+    let range = spec
+        .task_template
+        .container_spec
+        .sysctls
+        .get(EPHEMERAL_SYSCTL);
+    let first = range.and_then(|range| range.split_whitespace().next()?.parse().ok());
+    first.unwrap_or(EPHEMERAL_MIN_DEFAULT)
 }
 
 /// Returns the last of the `older` tasks of a slot that has run. The task of a new replica follows any running one.

@@ -23,6 +23,9 @@ impl Reconciler<'_, '_> {
         if self.is_superseded(task) {
             return Some(Eviction::VolumeSuperseded);
         }
+        if self.is_started_migration(task) {
+            return None;
+        }
         if node.is_drained() {
             return Some(Eviction::Drain);
         }
@@ -56,6 +59,16 @@ impl Reconciler<'_, '_> {
             return Some(Eviction::Constraints);
         }
         None
+    }
+
+    /// Returns whether a task is that of a migration, and may have begun its work. Its node's report may be late, so it
+    /// counts from the moment at which it is told to run. Only a newer version replaces such a task.
+    pub(super) fn is_started_migration(&self, task: &SlotTask) -> bool {
+        self.desired.spec.is_migration()
+            && self.desired.matches(task)
+            && task.node.is_some()
+            && task.desired == TaskState::Running
+            && !self.state(task).is_some_and(TaskState::is_terminal)
     }
 
     /// Returns the unfitness of a task's node, if the task has to move because of it.

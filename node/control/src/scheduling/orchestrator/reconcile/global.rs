@@ -21,7 +21,9 @@ pub(super) fn ensure_per_node(reconciler: &mut Reconciler<'_, '_>) {
         if node.is_drained() || (node.ready && !reconciler.request.matches_node(id, node)) {
             reconciler.with_slot(name, |reconciler, _, slot| {
                 for position in slot::current_positions(slot, 0) {
-                    reconciler.stop(slot, position, Reason::NodeExcluded);
+                    if !reconciler.is_started_migration(&slot.tasks[position]) {
+                        reconciler.stop(slot, position, Reason::NodeExcluded);
+                    }
                 }
                 slot::forget_unplaced(slot);
             });

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::data::Storage;
-use shoal_protocol::spec::data_class::{DataClass, Event, Observed};
+use shoal_protocol::spec::data_class::{DataClass, Event};
 use shoal_protocol::spec::image_volumes::Owner;
 use shoal_protocol::spec::templates::volume_names;
 use shoal_protocol::spec::{ModeKind, Mount, OnNodeLoss};
@@ -16,26 +16,10 @@ use shoal_protocol::value::{Slot, SlotTask};
 use shoal_protocol::{NodeId, TaskState};
 
 use super::Reconciler;
+use crate::scheduling::orchestrator::template_of;
 use crate::scheduling::orchestrator::wait::Wait;
-use crate::scheduling::orchestrator::{Desired, Input, template_of};
-use crate::scheduling::scheduler::{Cluster, Node};
-use crate::storage::data::{FIRST_SLOT, class, writers};
-
-/// Returns true if the data of a service allows only one task of each slot at a time.
-pub(super) fn needs_stop_first(input: &Input<'_>, desired: &Desired, cluster: &Cluster) -> bool {
-    let spec = &desired.spec;
-    let tasks = input.slots.values().flat_map(|slot| &slot.tasks);
-    let mut reports = tasks.filter_map(|task| (input.report)(task.node?, task.id));
-    let mut volumes = cluster.nodes.values().flat_map(|node| node.volumes.keys());
-    let owner = Owner::of_slot(input.service, &spec.name, &spec.labels, FIRST_SLOT);
-
-    let observed = Observed {
-        keeps_data: reports.any(|report| report.keeps_data),
-        has_image_volumes: owner.is_some_and(|owner| volumes.any(|volume| owner.has(volume))),
-        ..Observed::default()
-    };
-    writers::needs_stop_first(spec, observed)
-}
+use crate::scheduling::scheduler::Node;
+use crate::storage::data::{FIRST_SLOT, class};
 
 impl Reconciler<'_, '_> {
     /// Returns where a task keeps its data.

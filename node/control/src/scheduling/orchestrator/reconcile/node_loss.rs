@@ -11,13 +11,10 @@ use shoal_protocol::{NodeId, Time, WallTime};
 
 use super::Reconciler;
 use crate::scheduling::orchestrator::wait::Deadline;
-use crate::scheduling::orchestrator::{has_ended, is_lost};
+use crate::scheduling::orchestrator::{REPORTS_TRUSTED_AFTER, has_ended, is_lost};
 
 /// Deadline for nodes that are waited for without a timeout.
 const NEVER: Time = Time(u64::MAX);
-
-/// Time for which a node has to be back before its reports count. Until then they may be from before a reboot.
-const REPORTS_TRUSTED_AFTER: Duration = Duration::from_secs(2);
 
 impl Reconciler<'_, '_> {
     /// Returns whether the report on a task shows what it does now. If its node has only just returned, schedules
@@ -54,6 +51,9 @@ impl Reconciler<'_, '_> {
             || self.is_superseded(task)
         {
             return None;
+        }
+        if self.is_started_migration(task) {
+            return Some(NEVER);
         }
         self.node_wait_deadline(task.node?, self.data_class(task))
     }
@@ -107,6 +107,9 @@ impl Reconciler<'_, '_> {
     /// Returns the note to show for a task whose lost node is waited for.
     pub(super) fn node_wait_note(&self, task: &SlotTask) -> Option<String> {
         let until = self.deadline(self.task_wait_deadline(task)?);
+        if self.is_started_migration(task) {
+            return Some("its node is lost, so its outcome is unknown; it runs again with the next deployment".to_owned());
+        }
 
         // If the service is pinned to a node that it cannot use, that reason tells the user more.
         if let Some(pin) = &self.input.sharers.pin

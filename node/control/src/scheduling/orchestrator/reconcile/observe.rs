@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use shoal_protocol::TaskState;
 use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::RestartCondition;
 use shoal_protocol::value::{Slot, SlotTask, UpdateState};
+use shoal_protocol::{TaskState, WallTime};
 
 use super::Reconciler;
 use crate::scheduling::orchestrator::{is_lost, slot};
@@ -64,10 +64,13 @@ impl Reconciler<'_, '_> {
         let is_known = slot.passed.is_some_and(|(id, _)| id == task.id);
         if !is_known
             && self.input.records_decisions
-            && self.observations.passed.contains_key(&task.id)
+            && let Some(&passed) = self.observations.passed.get(&task.id)
             && let Some(clock) = self.node_of(task).and_then(|node| node.clock)
         {
-            slot.passed = Some((task.id, clock));
+            // After a rollback, the newest task is one that has passed long ago.
+            let age = self.input.now.time.since(passed);
+            let nanos = u64::try_from(age.as_nanos()).unwrap_or(u64::MAX);
+            slot.passed = Some((task.id, WallTime(clock.0.saturating_sub(nanos))));
         }
     }
 
@@ -97,12 +100,16 @@ impl Reconciler<'_, '_> {
 
         self.observations.ended.insert(task.id, now);
         match state {
+            _ if self.is_refused(task) => {
+                self.observations
+                    .note_refusal(self.desired.update, node, now)
+            }
             TaskState::Rejected => self.observations.note_rejection(node, now),
             TaskState::Failed => self.observations.note_failure(node, now),
             _ => {}
         }
 
-        if self.fails_the_update(task, state)
+        if self.fails_the_update(slot, position, state)
             && !self.has_attempts_left(name, slot, position, state)
         {
             self.observations
@@ -110,8 +117,50 @@ impl Reconciler<'_, '_> {
         }
     }
 
-    /// Returns whether the end of a task counts as a failure of the update in progress.
-    fn fails_the_update(&self, task: &SlotTask, state: TaskState) -> bool {
+    /// Returns whether a node has failed to start the process of a stack's new task, and another task will follow.
+    fn is_refused(&self, task: &SlotTask) -> bool {
+        let Some(report) = self.report(task) else {
+            return false;
+        };
+        let is_restarted = self.restart_policy().condition != RestartCondition::None
+            && self.restart_policy().max_attempts == 0;
+        let has_not_started = match report.state {
+            TaskState::Rejected => true,
+            TaskState::Failed => is_restarted && report.exit_code.is_none(),
+            _ => false,
+        };
+        has_not_started && self.desired.spec.checks_readiness() && self.desired.is_updated(task)
+    }
+
+    /// Returns whether the end of a task may be the fault of its node, so that the update waits for another attempt.
+    fn may_be_fault_of_node(&self, task: &SlotTask) -> bool {
+        self.is_refused(task) && !self.observations.is_version_refused(self.desired.update)
+    }
+
+    /// Returns whether a task has ended without counting against the update, because its node may be at fault.
+    pub(super) fn needs_another_node(&self, task: &SlotTask) -> bool {
+        self.is_refused(task) && !self.observations.has_failed_update(task.id)
+    }
+
+    /// Returns whether the task at `position` has exited with 0 after doing its work. That is no failure: a rollback
+    /// would make the old version do its work again. In a stack, the successor of a task that kept running is no such task.
+    fn has_done_its_work(&self, slot: &Slot, position: usize) -> bool {
+        let predecessor = slot.tasks[position + 1..]
+            .iter()
+            .find(|task| !self.desired.is_updated(task));
+        let follows_a_server = self.desired.spec.checks_readiness()
+            && predecessor.is_some_and(|task| {
+                task.last_seen.or(self.state(task)) == Some(TaskState::Running)
+            });
+
+        self.state(&slot.tasks[position]) == Some(TaskState::Complete)
+            && self.restart_policy().condition != RestartCondition::Any
+            && !follows_a_server
+    }
+
+    /// Returns whether the end of the task at `position` counts as a failure of the update in progress.
+    fn fails_the_update(&self, slot: &Slot, position: usize, state: TaskState) -> bool {
+        let task = &slot.tasks[position];
         let is_updating = self.input.progress.is_some_and(|progress| {
             progress.index == self.desired.update
                 && matches!(
@@ -119,10 +168,10 @@ impl Reconciler<'_, '_> {
                     UpdateState::Updating | UpdateState::RollbackStarted
                 )
         });
-        // A one-off task that completed is not a failure: a rollback would make the old version do its work again.
-        let is_done = state == TaskState::Complete
-            && self.restart_policy().condition != RestartCondition::Any;
-        if !is_updating || !self.desired.is_updated(task) || is_done {
+        if !is_updating || !self.desired.is_updated(task) {
+            return false;
+        }
+        if self.has_done_its_work(slot, position) || self.may_be_fault_of_node(task) {
             return false;
         }
 

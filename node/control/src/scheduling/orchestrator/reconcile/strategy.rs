@@ -1,10 +1,9 @@
 //! Derives how the tasks of a service are replaced, from its settings and from what its tasks have reported.
 
-use shoal_protocol::http::labels;
 use shoal_protocol::spec::guard::{Guard, IMPLIED_PARALLELISM};
-use shoal_protocol::spec::{UpdateConfig, UpdateOrder};
+use shoal_protocol::spec::{FailureAction, UpdateConfig, UpdateOrder};
 
-use super::home;
+use crate::scheduling::guard::Traits;
 use crate::scheduling::orchestrator::{Desired, Input, report_of};
 use crate::scheduling::scheduler::Cluster;
 
@@ -32,16 +31,18 @@ impl Strategy {
             !spec.mode.is_job() && spec.update_policy().order == UpdateOrder::StartFirst;
 
         // Start-first would let two tasks of a slot write to the same data, so stateful services stop first.
+        let traits = traits(input, desired, cluster);
         let has_one_writer = (starts_first || policy.order == UpdateOrder::StartFirst)
-            && home::needs_stop_first(input, desired, cluster);
-        // A guard that nobody asked for must neither stop a process that is slow to migrate its data, nor run a worker
-        // twice.
-        let has_lapsed = spec.has_default_guard() && (has_one_writer || is_worker(input, desired));
-        if has_one_writer || has_lapsed {
+            && traits.has_one_writer(spec);
+        if has_one_writer || traits.has_lapsed(spec) {
             starts_first = false;
             policy.order = UpdateOrder::StopFirst;
         }
-        let guard = spec.guard().filter(|_| input.guards && !has_lapsed);
+        let guard = traits.guard(spec).filter(|_| input.guards);
+
+        if policy.failure_action == FailureAction::Rollback && !desired.has_previous {
+            policy.failure_action = FailureAction::Pause;
+        }
 
         // The watch of a guard takes the place of the default monitor period.
         let is_watched = guard.is_some() && !desired.rolled_back && spec.chosen_monitor().is_none();
@@ -76,14 +77,11 @@ pub(super) fn extra_tasks(cluster: &Cluster) -> usize {
     usable.count().clamp(1, EXTRA_TASKS_MAX)
 }
 
-/// Returns true if a service has no route, and its tasks are known to listen on no port.
-fn is_worker(input: &Input<'_>, desired: &Desired) -> bool {
-    let tasks = input.slots.values().flat_map(|slot| &slot.tasks);
-    let mut startups = tasks
-        .filter_map(|task| report_of(task, input)?.startup.as_ref())
-        .peekable();
-
-    labels::of_routes(&desired.spec.labels).next().is_none()
-        && startups.peek().is_some()
-        && startups.all(|startup| startup.ports.is_empty())
+fn traits(input: &Input<'_>, desired: &Desired, cluster: &Cluster) -> Traits {
+    let reports = input.slots.iter().flat_map(|(&name, slot)| {
+        let tasks = slot.tasks.iter();
+        tasks.filter_map(move |task| Some((name, report_of(task, input)?)))
+    });
+    let volumes = cluster.nodes.values().flat_map(|node| node.volumes.keys());
+    Traits::gather((input.service, &desired.spec), reports, volumes)
 }

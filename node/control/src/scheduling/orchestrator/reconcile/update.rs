@@ -130,6 +130,7 @@ impl Reconciler<'_, '_> {
             .filter(|task| task.desired != TaskState::Remove);
         let is_first = kept.count() == 1;
         match state {
+            Some(_) if self.needs_another_node(task) => Phase::Replacing,
             // The task could not be prepared, and its predecessor keeps running.
             Some(state) if state.is_terminal() && slot::is_held_back(task) => Phase::Unplaced,
             Some(state) if self.has_attempts_left(name, slot, position, state) => Phase::Replacing,

@@ -264,6 +264,23 @@ fn a_bad_version_costs_no_old_task() {
 }
 
 #[test]
+fn a_rollback_does_not_extend_the_start_timeout_of_the_next_update() {
+    let mut world = with_canary(1);
+    world.judge(&Verdict::Passed);
+    world.after(1000);
+    world.set(&guarded(1, "c", ""));
+    world.settle();
+    world.judge(&Verdict::Passed);
+    world.judge(&Verdict::Failed("status 500".into()));
+    world.restore(&guarded(1, "b", ""));
+
+    let slot = &world.slots[&SlotName::Replica(1)];
+    let (task, passed) = slot.passed.unwrap();
+    assert_eq!(task, world.task_ids()[0]);
+    assert!(world.now.wall.since(passed) >= 1000 * SECOND);
+}
+
+#[test]
 fn a_crash_counts_until_the_update_ends() {
     let mut world = with_canary(3);
     world.judge(&Verdict::Passed);

@@ -1,0 +1,95 @@
+//! The rules that hold only for the services of a stack.
+
+use super::*;
+
+/// Returns a spec with one replica, a label of `shoal stack`, and a restart condition.
+fn of_stack(image: &str, label: &str, restart: &str) -> String {
+    let policy = format!(r#","RestartPolicy":{{"Condition":"{restart}"}}"#);
+    spec(1, image, &policy).replacen(r#""Name""#, &format!(r#""Labels":{{{label}}},"Name""#), 1)
+}
+
+fn migration(image: &str) -> String {
+    of_stack(image, r#""shoal.stack.migration":"true""#, "none")
+}
+
+fn server(image: &str, restart: &str) -> String {
+    of_stack(image, r#""shoal.update":"auto""#, restart)
+}
+
+/// Returns a world with one running task, and the number of that task's node.
+fn running(spec: &str) -> (World, u128) {
+    let mut world = World::new(3, spec);
+    world.settle();
+    let node = world.nodes_used()[0];
+    (world, node)
+}
+
+fn only_task(world: &World) -> SlotTask {
+    let [(_, task)] = world.current()[..] else {
+        panic!("{:?}", world.slots);
+    };
+    task.clone()
+}
+
+#[test]
+fn a_drain_waits_for_a_migration() {
+    let (mut world, node) = running(&migration("a"));
+    let task = only_task(&world).id;
+    world.set_availability(node, Availability::Drain);
+    world.settle_and_wait(10);
+    assert_eq!(only_task(&world).id, task);
+
+    world.end(1, TaskState::Complete, "");
+    world.settle_and_wait(10);
+    assert!(world.current().is_empty(), "{:?}", world.slots);
+}
+
+#[test]
+fn only_a_new_version_replaces_a_migration_on_a_lost_node() {
+    let (mut world, node) = running(&migration("a"));
+    let task = only_task(&world).id;
+    world.set_failed(node, true);
+    world.settle();
+    world.pass(Duration::from_secs(3600));
+    world.settle();
+    assert_eq!(only_task(&world).id, task);
+    assert!(only_task(&world).note.contains("outcome is unknown"));
+
+    world.set(&migration("b"));
+    world.settle_and_wait(10);
+    assert_eq!(world.images(), ["b"]);
+}
+
+#[test]
+fn an_exit_with_0_fails_an_update_only_after_a_predecessor_that_kept_running() {
+    for (has_exited, want) in [(false, Some(UpdateState::Paused)), (true, None)] {
+        let (mut world, _) = running(&server("a", "on-failure"));
+        if has_exited {
+            world.end(1, TaskState::Complete, "");
+            world.settle();
+        }
+
+        world.set(&server("b", "on-failure"));
+        world.settle();
+        world.end(1, TaskState::Complete, "");
+        world.settle_and_wait(10);
+        assert_eq!(world.update_state(), want);
+    }
+}
+
+#[test]
+fn a_version_is_to_blame_only_once_two_nodes_have_refused_it() {
+    for (refusals, want) in [(1, UpdateState::Completed), (2, UpdateState::Paused)] {
+        let (mut world, _) = running(&server("a", "any"));
+        world.set(&server("b", "any"));
+        for _ in 0..refusals {
+            world.plan();
+            world.end(1, TaskState::Rejected, "no space left on device");
+            world.plan();
+            world.pass(Duration::from_secs(6));
+        }
+
+        world.settle_and_wait(10);
+        assert_eq!(world.update_state(), Some(want), "{:?}", world.slots);
+    }
+}

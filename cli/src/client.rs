@@ -495,7 +495,7 @@ impl Client {
         };
 
         let reason = reason.unwrap_or_else(|| error.to_string());
-        CliError::Failed(format!(
+        CliError::Disconnected(format!(
             "failed to communicate with the daemon at {}: {reason}",
             self.target
         ))
@@ -509,7 +509,7 @@ pub(crate) fn escape(text: &str) -> String {
 
 /// Returns the error for a daemon that did not respond within `timeout`.
 pub(crate) fn response_timeout(timeout: Duration) -> CliError {
-    CliError::Failed(format!(
+    CliError::Disconnected(format!(
         "the daemon did not respond within {} s",
         timeout.as_secs()
     ))
@@ -574,11 +574,11 @@ async fn next_frame(body: &mut Incoming) -> Result<Option<Frame<Bytes>>, CliErro
 }
 
 fn body_error(error: impl fmt::Display) -> CliError {
-    CliError::Failed(format!("failed to read the daemon's response: {error}"))
+    CliError::Disconnected(format!("failed to read the daemon's response: {error}"))
 }
 
 fn body_timeout() -> CliError {
-    CliError::Failed("timed out reading the daemon's response".to_owned())
+    CliError::Disconnected("timed out reading the daemon's response".to_owned())
 }
 
 fn write_error(error: io::Error) -> CliError {

@@ -27,6 +27,9 @@ pub(crate) enum CliError {
         /// Error of the attempt to connect.
         source: io::Error,
     },
+    /// The connection failed after it was opened, or the response did not arrive. The request may have had its effect.
+    #[error("{0}")]
+    Disconnected(String),
     /// A template of `--format` cannot be parsed or executed. Nothing was printed.
     #[error("template parsing error: {0}")]
     Template(#[from] TemplateError),
@@ -80,6 +83,7 @@ impl CliError {
         match self {
             Self::Daemon { .. }
             | Self::Unreachable { .. }
+            | Self::Disconnected(_)
             | Self::Template(_)
             | Self::NoSuchService { .. }
             | Self::Detached
@@ -96,6 +100,7 @@ impl CliError {
                 status,
                 message: format!("{message}\n{hint}"),
             },
+            Self::Disconnected(text) => Self::Disconnected(format!("{text}\n{hint}")),
             Self::Failed(text) | Self::NoSuchService { message: text, .. } => {
                 Self::Failed(format!("{text}\n{hint}"))
             }
@@ -126,6 +131,19 @@ impl CliError {
                 status: 403 | 404 | 501,
                 ..
             }
+        )
+    }
+
+    /// Returns true if the daemon or its cluster was out of reach, which says nothing about the request.
+    pub(crate) fn is_outage(&self) -> bool {
+        matches!(
+            self,
+            Self::Unreachable { .. }
+                | Self::Disconnected(_)
+                | Self::Daemon {
+                    status: 429 | 503,
+                    ..
+                }
         )
     }
 

@@ -9,6 +9,7 @@ from flask import Flask, Response, abort, redirect
 
 VERSION = os.environ["VERSION"]
 FAULT = os.environ["FAULT"]
+PASSWORD = os.environ.get("DB_PASSWORD")
 STARTED = time.monotonic()
 
 app = Flask(__name__)
@@ -29,7 +30,11 @@ def query() -> None:
         abort(404)
     if FAULT == "hang":
         threading.Event().wait()
-    socket.create_connection(("db", 80), timeout=2).close()
+    with socket.create_connection(("db", 80), timeout=2) as database:
+        if PASSWORD:
+            database.sendall(f"AUTH {PASSWORD}\r\n".encode())
+            if not database.recv(100).startswith(b"+OK"):
+                raise PermissionError("wrong password")
 
 
 @app.get("/")

@@ -36,7 +36,6 @@ mod services;
 #[cfg(test)]
 mod testing;
 mod unchanged_files;
-mod wait;
 
 use std::collections::BTreeMap;
 

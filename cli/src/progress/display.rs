@@ -6,13 +6,13 @@ use std::io::{self, IsTerminal, Write};
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 use shoal_protocol::TaskState;
 
-use super::Progress;
+use super::measure::Progress;
 
 /// Upper bound on the slots that are shown individually; with more, only the total is shown.
 const BARS_MAX: u64 = 20;
 
 /// The display of one service's progress.
-pub(super) enum Display {
+pub(crate) enum Display {
     Silent,
     /// A line for each change, if there is no terminal.
     Lines {
@@ -55,7 +55,7 @@ impl Display {
     }
 
     /// Returns a display for each of several services.
-    pub(super) fn for_services(names: &[&str]) -> Vec<Self> {
+    pub(crate) fn for_services(names: &[&str]) -> Vec<Self> {
         let all = MultiProgress::new();
         let width = names.iter().map(|name| name.len()).max().unwrap_or(0);
 
@@ -154,22 +154,14 @@ impl Display {
         }
     }
 
-    pub(super) fn announce_rollback(&mut self, message: &str) {
-        if self.is_of_stack() {
-            self.verify("rolling back");
-        } else {
-            self.verify(message);
-        }
-    }
-
     /// Replaces a service's line with its result.
-    pub(super) fn conclude(&mut self, has_succeeded: bool) {
+    pub(crate) fn conclude(&mut self, has_succeeded: bool) {
         if matches!(self, Self::Row { .. }) {
             self.verify(if has_succeeded { "done" } else { "failed" });
         }
     }
 
-    pub(super) fn finish(&mut self) {
+    pub(crate) fn finish(&mut self) {
         match self {
             Self::Silent | Self::Lines { .. } => {}
             Self::Row { bar, .. } if bar.is_finished() => {}

@@ -10,6 +10,20 @@ use super::RegistryArgs;
 use crate::client::{Client, escape};
 use crate::error::CliError;
 
+/// The texts of denials that Docker Engine reports with status 500, because they are wrapped in the error of an HTTP
+/// request or come from the token service. Source of that status: moby, `httpstatus.FromError`.
+const DENIAL_TEXTS: [&str; 9] = [
+    "no basic auth credentials",
+    "unauthorized",
+    "authentication required",
+    "authorization failed",
+    "access denied",
+    "denied: ",
+    "insufficient_scope",
+    "403 forbidden",
+    "http 403",
+];
+
 /// Resolves each reference once, so that the services of a deployment that share a tag get the same image.
 #[derive(Debug, Default)]
 pub(crate) struct Resolver(BTreeMap<String, Resolution>);
@@ -51,6 +65,8 @@ pub(crate) struct Unpinned {
     pub(crate) cause: String,
     /// True if the registry requires a login, or rejected the one that was sent.
     pub(crate) is_denied: bool,
+    /// True if the registry has responded that it has no such image, as some do for one that needs a login.
+    pub(crate) is_missing: bool,
     /// True if the daemon's node has an image under the tag that may have been loaded.
     pub(crate) may_be_loaded: bool,
 }
@@ -159,13 +175,8 @@ async fn resolve(
             return Ok(Resolution::Failed(Unpinned {
                 image: reference.to_string(),
                 cause: error.to_string(),
-                is_denied: matches!(
-                    error,
-                    CliError::Daemon {
-                        status: 401 | 403,
-                        ..
-                    }
-                ),
+                is_denied: is_denial(&error),
+                is_missing: error.is_not_found(),
                 may_be_loaded: maybe_loaded.is_some(),
             }));
         }
@@ -182,6 +193,19 @@ async fn resolve(
         }
     }
     Ok(Resolution::Found(found))
+}
+
+/// Returns true if a lookup has failed because the registry wants a login, or another one.
+fn is_denial(error: &CliError) -> bool {
+    let CliError::Daemon { status, message } = error else {
+        return false;
+    };
+
+    let message = message.to_ascii_lowercase();
+    // A rate limit ends by itself, and a local "permission denied" is not the registry's.
+    let is_told = DENIAL_TEXTS.iter().any(|text| message.contains(text))
+        && !message.contains("toomanyrequests");
+    matches!(status, 401 | 403) || *status >= 500 && is_told
 }
 
 /// Returns the image that the daemon's node has under a tag.
@@ -219,6 +243,51 @@ mod tests {
     use shoal_protocol::json::read_value;
 
     use super::*;
+
+    #[test]
+    fn a_denial_is_told_from_an_outage_whatever_its_status() {
+        for (status, message, want) in [
+            (401, "", true),
+            (
+                500,
+                "Head \"https://r/v2/a/manifests/1\": no basic auth credentials",
+                true,
+            ),
+            (
+                500,
+                "Get \"https://r/v2/\": unauthorized: incorrect username or password",
+                true,
+            ),
+            (
+                500,
+                "Head \"https://r/v2/a/manifests/1\": denied: Your authorization token has expired",
+                true,
+            ),
+            (500, "error parsing HTTP 403 response body", true),
+            (
+                500,
+                "dial tcp 127.0.0.1:443: connect: connection refused",
+                false,
+            ),
+            (
+                500,
+                "dial tcp 127.0.0.1:443: connect: permission denied",
+                false,
+            ),
+            (
+                500,
+                "received unexpected HTTP status: 503 Service Unavailable",
+                false,
+            ),
+            (429, "toomanyrequests: too many unauthorized pulls", false),
+        ] {
+            let error = CliError::Daemon {
+                status,
+                message: message.to_owned(),
+            };
+            assert_eq!(is_denial(&error), want, "{message}");
+        }
+    }
 
     #[test]
     fn a_spec_is_pinned_as_docker_pins_it() {

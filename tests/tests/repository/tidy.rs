@@ -160,6 +160,7 @@ fn decisions_are_pure() {
     let decides = |source: &Source| {
         source.is_below("node/balancer/src")
             || source.is_below("node/control/src")
+            || source.is_below("protocol/release/src")
             || source.is_below("cli/compose/src")
     };
     expect_none(find(&sources(), decides, &IMPURE));

@@ -21,7 +21,7 @@ use crate::flags::process::{EnvArgs, ProcessArgs};
 use crate::flags::secrets::{self, FileFlag};
 use crate::flags::service;
 use crate::output::{print, warn};
-use crate::progress::remark;
+use crate::progress::observer::remark;
 use crate::registry::{self, RegistryArgs};
 use crate::session;
 use crate::short_names;
@@ -290,7 +290,7 @@ async fn wait_for_start(client: &Client, job: &str) -> Result<(Task, Instant), C
                 return Ok((task, previous_poll));
             }
             Some(task) if !remark(&task).is_empty() && remark(&task) != message => {
-                message = remark(&task).to_owned();
+                message = remark(&task);
                 eprintln!("waiting: {}", printable(&message));
             }
             Some(_) | None => {}

@@ -1,57 +1,80 @@
-//! The last lines of a deployment: the URL of each route, and whether its application responds.
+//! Checks the routes of a stack during a deployment, and prints its last lines: the URL of each route, and whether its
+//! application responds. The release judges the results.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::time::Duration;
 
 use futures::{StreamExt, stream};
 use shoal_protocol::http::{CheckRequest, CheckResult, RouteStatus, TlsMode};
 use shoal_protocol::spec::ServiceSpec;
-use tokio::time::{Instant, sleep};
+use shoal_release::{Check, CheckOutcome, Route};
+use tokio::sync::Notify;
+use tokio::time::timeout;
 
 use super::ls::{self, SUMMARY_MAX};
 use crate::client::Client;
+use crate::error::CliError;
 use crate::output::is_for_people;
+use crate::progress::{Clock, through_outage};
 use crate::table::printable;
 
-/// How long a newly deployed application is retried, as it may listen before it can respond.
-const WARM_UP: Duration = Duration::from_secs(10);
-/// The longer retry period for an application that may still be starting, and whose failure would fail the deployment.
-const SLOW_START: Duration = Duration::from_secs(90);
-const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Time between two rounds of checks.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// Time for which the daemon may be out of reach while the baseline is taken.
+const OUTAGE_MAX: Duration = Duration::from_secs(20);
 
 /// Maximum number of routes that are checked concurrently.
 const CHECKS_MAX: usize = 8;
 
-/// The routes of a deployment's services.
-#[derive(Default)]
-pub(crate) struct Routes {
-    all: Vec<RouteStatus>,
-    /// The results for the first routes; `None` if a route has no task to check, or the daemon cannot check it.
-    results: Vec<Option<CheckResult>>,
-}
-
-/// What a deployment requires of routes.
+/// What the routes of a stack did before a release.
 #[derive(Debug, Default)]
 pub(crate) struct Baseline {
-    /// The status of each route that has worked before, and so has to work afterwards.
+    /// The status of each route that has worked, and so has to work afterwards.
     pub(crate) statuses: BTreeMap<String, Option<u16>>,
-    /// The services whose routes have to work in any case.
-    pub(crate) required: BTreeSet<String>,
+    /// True if there are such routes, and all of them work right before the release.
+    pub(crate) is_working: bool,
 }
 
 impl Baseline {
-    /// Checks the routes of these services before they change.
-    pub(crate) async fn take(client: &Client, specs: impl Iterator<Item = &ServiceSpec>) -> Self {
+    /// Checks the routes of these services before they change. A route that cannot be checked would go unjudged, so
+    /// that is an error.
+    pub(crate) async fn take(
+        client: &Client,
+        specs: impl Iterator<Item = &ServiceSpec>,
+    ) -> Result<Self, CliError> {
+        let mut results = stream::iter(specs.flat_map(Route::of))
+            .map(async |route| {
+                let result =
+                    through_outage(OUTAGE_MAX, async || request(client, &route, None).await).await;
+                (route.name(), result)
+            })
+            .buffer_unordered(CHECKS_MAX);
+
         let mut baseline = Self::default();
-        for (route, result) in Routes::check(client, specs, false, &Self::default())
-            .await
-            .checked()
-        {
-            if let Some(result) = result.filter(|result| failure(result).is_none()) {
-                baseline.statuses.insert(route.name(), result.status);
+        while let Some((name, result)) = results.next().await {
+            match result {
+                Ok(result) if failure(&result).is_none() => {
+                    baseline.statuses.insert(name, result.status);
+                }
+                // An older daemon checks no routes.
+                Err(error) if !error.is_unknown_route() => {
+                    return Err(CliError::Failed(format!(
+                        "nothing was changed, as route {name} could not be checked: {error}"
+                    )));
+                }
+                Ok(_) | Err(_) => {}
             }
         }
-        baseline
+        baseline.is_working = !baseline.statuses.is_empty();
+        Ok(baseline)
+    }
+
+    /// Adds the routes that worked before an earlier command.
+    pub(crate) fn add_earlier(&mut self, statuses: BTreeMap<String, Option<u16>>) {
+        self.is_working &= statuses.keys().all(|name| self.statuses.contains_key(name));
+        self.statuses.extend(statuses);
     }
 
     /// Allows a route to lose a page, as it may in a rollback.
@@ -60,99 +83,133 @@ impl Baseline {
             *status = None;
         }
     }
-
-    fn requires(&self, route: &RouteStatus) -> bool {
-        self.statuses.contains_key(&route.name()) || self.required.contains(&route.service)
-    }
 }
 
-impl Routes {
-    /// Requests the check path of each route. After a change, an application gets time to warm up, and more if the
-    /// `baseline` requires its route.
-    pub(crate) async fn check(
-        client: &Client,
-        specs: impl Iterator<Item = &ServiceSpec>,
-        has_changed: bool,
-        baseline: &Baseline,
-    ) -> Self {
-        let all = ls::of_services(client, specs).await;
-        let started = Instant::now();
+/// Keeps checking the routes of a stack.
+pub(crate) struct Checker<'a> {
+    client: &'a Client,
+    baseline: Baseline,
+    clock: Clock,
+    routes: RefCell<Vec<Route>>,
+    /// The last check of each route by its name, and the last result that any check had.
+    results: RefCell<BTreeMap<String, (Check, Option<CheckResult>)>>,
+    is_hurried: Notify,
+}
 
-        let results = stream::iter(all.iter().take(SUMMARY_MAX))
-            .map(async |route| {
-                let mut result = request(client, route, baseline).await?;
-                let is_required = baseline.requires(route);
-                while has_changed && started.elapsed() < retry_period(&result, is_required) {
-                    sleep(RETRY_DELAY).await;
-                    result = request(client, route, baseline).await?;
-                }
-                Some(result)
-            })
-            .buffered(CHECKS_MAX)
+impl<'a> Checker<'a> {
+    pub(crate) fn new(client: &'a Client, baseline: Baseline) -> Self {
+        Self {
+            client,
+            baseline,
+            clock: Clock::start(),
+            routes: RefCell::default(),
+            results: RefCell::default(),
+            is_hurried: Notify::new(),
+        }
+    }
+
+    pub(crate) fn baseline(&self) -> &Baseline {
+        &self.baseline
+    }
+
+    /// Returns the clock by which checks are dated.
+    pub(crate) fn clock(&self) -> Clock {
+        self.clock
+    }
+
+    /// Sets the services whose routes are checked.
+    pub(crate) fn follow<'s>(&self, specs: impl Iterator<Item = &'s ServiceSpec>) {
+        self.routes.replace(specs.flat_map(Route::of).collect());
+    }
+
+    /// Begins the next round without a pause.
+    pub(crate) fn hurry(&self) {
+        self.is_hurried.notify_one();
+    }
+
+    pub(crate) fn checks(&self) -> BTreeMap<String, Check> {
+        let results = self.results.borrow();
+        results
+            .iter()
+            .map(|(name, (check, _))| (name.clone(), *check))
             .collect()
-            .await;
-        Self { all, results }
     }
 
-    fn checked(&self) -> impl Iterator<Item = (&RouteStatus, Option<&CheckResult>)> {
-        self.all.iter().zip(self.results.iter().map(Option::as_ref))
+    pub(crate) async fn run(&self) -> Infallible {
+        loop {
+            self.check_once().await;
+            let _ = timeout(INTERVAL, self.is_hurried.notified()).await;
+        }
     }
 
-    /// Returns why the routes fail a deployment, if they do.
-    pub(crate) fn rejection(&self, baseline: &Baseline) -> Option<&'static str> {
-        let mut failing = self
-            .checked()
-            .filter(|(_, result)| result.and_then(failure).is_some());
-        let (route, _) = failing.find(|(route, _)| baseline.requires(route))?;
-        Some(if baseline.statuses.contains_key(&route.name()) {
-            "the site responded before this deployment, and fails now"
-        } else {
-            "the site failed before this deployment too, so nothing shows that the new version works"
-        })
+    /// Checks each route once.
+    pub(crate) async fn check_once(&self) {
+        let routes = self.routes.borrow().clone();
+        let checks = stream::iter(routes).for_each_concurrent(CHECKS_MAX, async |route| {
+            let name = route.name();
+            let earlier = self.baseline.statuses.get(&name).copied().flatten();
+            let began = self.clock.now();
+            let result = request(self.client, &route, earlier).await.ok();
+
+            let check = Check {
+                began,
+                outcome: CheckOutcome::of(result.as_ref()),
+            };
+            let mut results = self.results.borrow_mut();
+            let last = results.remove(&name).and_then(|(_, result)| result);
+            results.insert(name, (check, result.or(last)));
+        });
+        checks.await;
     }
 
     /// Prints the routes to stderr. If `is_quiet`, prints only those whose application fails.
-    pub(crate) fn print(&self, is_quiet: bool) {
-        if !is_quiet {
-            if !is_for_people() {
-                eprint!("{}", ls::summary(&self.all));
-            }
-            ls::warn(&self.all);
+    pub(crate) async fn print(&self, is_quiet: bool) {
+        let routes = self.routes.borrow().clone();
+        if routes.is_empty() {
+            return;
         }
 
-        for (route, result) in self.checked() {
-            if !is_quiet || result.and_then(failure).is_some() {
-                eprintln!("{}", printable(&describe(route, result)));
+        // An older daemon has no routes.
+        let mut all = ls::fetch(self.client).await.unwrap_or_default();
+        all.retain(|status| routes.iter().any(|route| route.service == status.service));
+        if !is_quiet {
+            if !is_for_people() {
+                eprint!("{}", ls::summary(&all));
             }
+            ls::warn(&all);
+        }
+
+        let results = self.results.borrow();
+        let lines = all.iter().enumerate().filter_map(|(position, route)| {
+            let result = results
+                .get(&route.name())
+                .and_then(|(_, result)| result.as_ref());
+            let is_shown =
+                !is_quiet && position < SUMMARY_MAX || result.and_then(failure).is_some();
+            is_shown.then(|| describe(route, result))
+        });
+        for line in lines.take(2 * SUMMARY_MAX) {
+            eprintln!("{}", printable(&line));
         }
     }
 }
 
-async fn request(client: &Client, route: &RouteStatus, baseline: &Baseline) -> Option<CheckResult> {
-    if route.backends == 0 {
-        return None;
-    }
-
+async fn request(
+    client: &Client,
+    route: &Route,
+    earlier: Option<u16>,
+) -> Result<CheckResult, CliError> {
     let request = CheckRequest {
         host: route.host.clone(),
         path: route.path.clone(),
-        earlier: baseline.statuses.get(&route.name()).copied().flatten(),
+        earlier,
     };
-    client.post("/shoal/routes/check", &request).await.ok()
-}
-
-/// Returns how long a route with this result is retried.
-fn retry_period(result: &CheckResult, is_required: bool) -> Duration {
-    match result.status {
-        Some(..500) if !result.is_rejected => Duration::ZERO,
-        Some(502..=504) | None if is_required => SLOW_START,
-        Some(_) | None => WARM_UP,
-    }
+    client.post("/shoal/routes/check", &request).await
 }
 
 fn failure(result: &CheckResult) -> Option<String> {
     match result.status {
-        Some(..500) if !result.is_rejected => None,
+        _ if CheckOutcome::of(Some(result)) == CheckOutcome::Passed => None,
         Some(status) => Some(format!("it responds with status {status}")),
         None => Some(result.error.clone()),
     }

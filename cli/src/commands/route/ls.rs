@@ -111,7 +111,7 @@ pub(crate) async fn warn_of_problems(client: &Client, services: &[Service]) {
     warn(&of_services(client, services.iter().map(|service| &service.spec)).await);
 }
 
-pub(super) async fn of_services(
+async fn of_services(
     client: &Client,
     specs: impl Iterator<Item = &ServiceSpec>,
 ) -> Vec<RouteStatus> {

@@ -1,12 +1,13 @@
 //! The command `shoal service run`.
 
-use shoal_protocol::docker_api::{ScheduleStatus, Service};
+use shoal_protocol::docker_api::{ScheduleStatus, Service, Task};
 
 use super::WaitArgs;
 use crate::client::{Client, escape};
 use crate::error::CliError;
+use crate::filter::{Filter, query};
 use crate::output::{print, warn};
-use crate::progress::{self, Changed, Intent, POLL_INTERVAL};
+use crate::progress::{POLL_INTERVAL, observer};
 use crate::short_names::{self, Access};
 
 /// Flags of `service run`.
@@ -35,24 +36,24 @@ pub(crate) async fn run(client: &Client, args: RunArgs) -> Result<(), CliError> 
     }
 
     let start_time = runs(&started)?.last_run.clone();
-    let job = Changed {
-        id: started.id,
-        name,
-        intent: Intent::Update,
-    };
-    wait_for_run(client, &job, &start_time, args.wait.quiet).await
+    wait_for_run(client, &started.id, &start_time, args.wait.quiet).await
 }
 
 /// Polls the run that began at `start_time` until it completes or fails, and prints changes of its state.
 async fn wait_for_run(
     client: &Client,
-    job: &Changed,
+    id: &str,
     start_time: &str,
     quiet: bool,
 ) -> Result<(), CliError> {
+    let of_run = query(&[
+        Filter::new("service", id),
+        Filter::new("_up-to-date", "true"),
+    ]);
     let mut shown = String::new();
     loop {
-        let (service, tasks) = progress::read(client, job).await?;
+        let service: Service = client.get(&format!("/services/{}", escape(id))).await?;
+        let tasks: Vec<Task> = client.get(&format!("/tasks?{of_run}")).await?;
         let runs = runs(&service)?;
         if runs.last_failure == start_time {
             return Err(failure(runs));
@@ -61,12 +62,12 @@ async fn wait_for_run(
         let is_complete = !runs.running || runs.last_run != start_time;
         let remark = tasks
             .iter()
-            .map(progress::remark)
+            .map(observer::remark)
             .find(|remark| !remark.is_empty());
         let line = if is_complete {
             "job complete"
         } else {
-            remark.unwrap_or("job running")
+            remark.as_deref().unwrap_or("job running")
         };
         if line != shown && !quiet {
             line.clone_into(&mut shown);

@@ -1,33 +1,35 @@
 //! Executes a plan, or prints it for `--dry-run`.
 
-use std::fmt::Display;
 use std::time::Duration;
 
-use shoal_protocol::spec::{FailureAction, ServiceSpec};
 use shoal_protocol::units::{Nanos, UnitError};
 use shoal_protocol::{Kind, Level};
+use shoal_release::Outcome as Ending;
 
+use self::driver::{Driver, End, OUTAGE_MAX};
 use super::build::Images;
 use super::cluster::Cluster;
 use super::lock::{self, Lock, Purpose};
 use super::outcome::Outcome;
-use super::plan::{Action, Plan, RecordChange, ServiceStep};
+use super::plan::{Plan, RecordChange};
 use super::{history, history_record, migrate_data, rollback_record};
 use crate::client::Client;
 use crate::commands::cluster::node_loss;
-use crate::commands::route::deployed::{Baseline, Routes};
+use crate::commands::route::deployed::{Baseline, Checker};
 use crate::commands::volume;
 use crate::error::CliError;
 use crate::output::{is_for_people, print, warn};
-use crate::progress::{Changed, Watchdog};
+use crate::progress::through_outage;
 use crate::table::printable;
 
+mod driver;
 mod handover;
 mod legacy_handover;
 mod objects;
+mod release_plan;
 mod services;
+mod stopped;
 mod undo;
-mod watch;
 
 /// Flags of the commands that carry out a plan.
 #[derive(Debug, clap::Args)]
@@ -92,47 +94,6 @@ pub(super) struct Executor<'a> {
     pub(super) lock: &'a Lock<'a>,
 }
 
-/// Why a plan has not succeeded. `done` counts the steps that were taken.
-enum Abort {
-    /// These services have failed, each for a reason.
-    Services {
-        failures: Vec<(Changed, String)>,
-        done: usize,
-    },
-    /// A route does not work.
-    Routes { routes: Routes, cause: &'static str },
-    /// A write, a copy or a pull has failed.
-    Step { error: CliError, done: usize },
-    /// The command cannot continue, which says nothing about the release.
-    Other(CliError),
-}
-
-impl Abort {
-    fn of_step(error: CliError, done: usize) -> Self {
-        match error {
-            CliError::Exited(_) => Self::Other(error),
-            _ => Self::Step { error, done },
-        }
-    }
-
-    fn into_error(self) -> CliError {
-        match self {
-            Self::Services { failures, .. } => {
-                let reasons = failures.into_iter().map(|(_, reason)| reason);
-                CliError::Failed(Vec::from_iter(reasons).join("\n"))
-            }
-            Self::Routes { cause, .. } => CliError::Failed(cause.to_owned()),
-            Self::Step { error, .. } | Self::Other(error) => error,
-        }
-    }
-}
-
-impl From<CliError> for Abort {
-    fn from(error: CliError) -> Self {
-        Self::Other(error)
-    }
-}
-
 impl Executor<'_> {
     /// Executes the plan. A release that fails is undone. After an interruption, the changes so far stay.
     pub(super) async fn run(&self, images: Images) -> Result<(), CliError> {
@@ -158,7 +119,7 @@ impl Executor<'_> {
         images.send(self.client).await?;
         self.lock.confirm().await?;
 
-        let baseline = self.baseline().await;
+        let baseline = self.baseline().await?;
         let entry = history::begin(
             self.client,
             self.plan,
@@ -166,12 +127,10 @@ impl Executor<'_> {
             self.cluster,
         )
         .await;
-        let (outcome, result) = match self.make_changes(&baseline).await {
-            Ok(outcome) => (outcome, Ok(())),
-            Err(abort) => {
-                let (outcome, error) = self.fail(abort).await;
-                (outcome, Err(error))
-            }
+        let checker = Checker::new(self.client, baseline);
+        let (outcome, result) = match self.make_changes(&checker).await {
+            Ok((outcome, error)) => (outcome, error.map_or(Ok(()), Err)),
+            Err(error) => (Outcome::Failed, Err(error)),
         };
 
         // The history belongs to the command that has superseded this one.
@@ -189,60 +148,98 @@ impl Executor<'_> {
     }
 
     /// Returns what the routes have to do after the changes.
-    async fn baseline(&self) -> Baseline {
+    async fn baseline(&self) -> Result<Baseline, CliError> {
         if !self.is_checked() {
-            return Baseline::default();
+            return Ok(Baseline::default());
         }
 
-        // A route may pass to another service, as in a rename.
         let stack = &self.plan.stack;
-        let mut judged =
-            Vec::from_iter(self.cluster.services_of(stack).map(|service| &service.spec));
-        judged.retain(|spec| {
-            let step = self.plan.step(&spec.name);
-            step.is_none_or(|step| {
-                step.spec.update_policy().failure_action != FailureAction::Continue
-            })
-        });
-        let mut baseline = Baseline::take(self.client, judged.into_iter()).await;
+        let specs = self.cluster.services_of(stack).map(|service| &service.spec);
+        let mut baseline = Baseline::take(self.client, specs).await?;
 
-        // A retry must not succeed because the first attempt has broken the site.
-        if rollback_record::is_unfinished(self.cluster, stack) {
-            baseline
-                .statuses
-                .extend(history_record::earlier_routes(self.cluster, stack));
+        // Neither a retry nor a rollback may succeed because the deployment before it has broken the site.
+        if self.is_rollback() || rollback_record::is_unfinished(self.cluster, stack) {
+            baseline.add_earlier(history_record::earlier_routes(self.cluster, stack));
         }
-        baseline.required = &self.plan.release.fronts | &self.plan.release.sites;
-        if self.plan.record == RecordChange::Consume {
+        if self.is_rollback() {
             baseline.forget_statuses();
         }
-        baseline
+        Ok(baseline)
     }
 
     /// Makes the plan's changes and, unless detached, waits for the services. Nothing is pruned before they work.
-    async fn make_changes(&self, baseline: &Baseline) -> Result<Outcome, Abort> {
+    /// Returns the outcome for the history, and the error of a release that has failed.
+    async fn make_changes(
+        &self,
+        checker: &Checker<'_>,
+    ) -> Result<(Outcome, Option<CliError>), CliError> {
         // The rollback record is stored before any other change, so that a deployment that fails halfway can be undone.
         if let RecordChange::Replace(record) = &self.plan.record {
             if let Some(record) = record {
                 self.create_file(Kind::Config, record).await?;
             }
-            self.remove_records().await?;
+            self.remove_records(self.cluster).await?;
         }
         let ids = self.create_objects().await?;
 
-        let watchdog = Watchdog::new(self.args.limit(), self.changed_steps().count());
-        let written = self.write_services(&ids, &watchdog).await?;
-        if self.args.detach {
-            self.lock.confirm().await?;
-            self.clean_up().await?;
-            return Ok(Outcome::Detached);
-        }
-
-        let verified = self.while_waiting(self.verify(&written, baseline, &watchdog));
-        let Some(routes) = verified.await?? else {
-            return Ok(Outcome::Detached);
+        let plan = if self.is_checked() {
+            self.checked_release_plan(checker.baseline())
+        } else {
+            self.release_plan()
+        };
+        let mut driver = Driver::new(self, checker, plan);
+        let end = match driver.write(&ids).await? {
+            Some(end) => end,
+            None => driver.watch().await?,
         };
 
+        let done = driver.steps_written();
+        let (outcome, error) = match end {
+            End::Undo(causes, undo) => self.fail(&causes, Some(&undo), done, checker).await,
+            End::Finished(Ending::Failed(causes)) => self.fail(&causes, None, done, checker).await,
+            End::Finished(ending) => {
+                let outcome = self.conclude(ending)?;
+                self.finish(outcome, checker).await?;
+                return Ok((outcome, None));
+            }
+            End::Interrupted => {
+                self.leave();
+                return Ok((Outcome::Detached, None));
+            }
+        };
+        Ok((outcome, Some(error)))
+    }
+
+    /// Returns the outcome of a release that has ended with a verdict, or without the need for one.
+    fn conclude(&self, ending: Ending) -> Result<Outcome, CliError> {
+        let stack = &self.plan.stack;
+        let message = match ending {
+            Ending::Succeeded => return Ok(Outcome::Succeeded),
+            Ending::Detached => return Ok(Outcome::Detached),
+            Ending::Failed(_) => return Ok(Outcome::Failed),
+            Ending::Overtaken(name) => format!(
+                "this deployment was overtaken: another update or a rollback has given {name} another version; see \
+                 'shoal service inspect --pretty {name}', and deploy again if this one is still wanted"
+            ),
+            Ending::Unknown => format!(
+                "the result is unknown, as the cluster has been out of reach for too long; nothing was undone; see \
+                 'shoal stack ps {stack}', and run the command again to finish"
+            ),
+        };
+        self.warn_of_unpruned();
+        Err(CliError::Failed(message))
+    }
+
+    /// Cleans up after a release that has not failed, and reports its routes.
+    async fn finish(&self, outcome: Outcome, checker: &Checker<'_>) -> Result<(), CliError> {
+        through_outage(OUTAGE_MAX, async || self.lock.confirm().await).await?;
+        if outcome == Outcome::Detached {
+            return self.clean_up().await;
+        }
+
+        if !self.args.quiet {
+            node_loss::mention(self.client, |name| self.plan.step(name).is_some()).await?;
+        }
         self.clean_up().await?;
         if self.plan.is_reviewed {
             let volumes = volume::replace::known(self.client).await?;
@@ -252,67 +249,31 @@ impl Executor<'_> {
                 &volumes,
             ));
         }
-        routes.print(self.args.quiet);
-        Ok(Outcome::Succeeded)
+        checker.print(self.args.quiet).await;
+        Ok(())
     }
 
-    /// Waits for the services, their images and their routes. Returns `None` if the user interrupts the wait.
-    async fn verify(
-        &self,
-        written: &[Changed],
-        baseline: &Baseline,
-        watchdog: &Watchdog,
-    ) -> Result<Option<Routes>, Abort> {
-        if !self.wait_for_services(written, baseline, watchdog).await? {
-            return Ok(None);
-        }
-        if !self.args.quiet {
-            node_loss::mention(self.client, |name| self.plan.step(name).is_some()).await?;
-        }
-        self.pull_idle_images()
-            .await
-            .map_err(|error| Abort::of_step(error, self.plan.services.len()))?;
-
-        let is_new = self.changed_steps().next().is_some() || !self.plan.release.members.is_empty();
-        let routes = Routes::check(
-            self.client,
-            self.routed_specs(),
-            is_new && self.is_checked(),
-            baseline,
-        )
-        .await;
-        match routes.rejection(baseline) {
-            Some(cause) => Err(Abort::Routes { routes, cause }),
-            None => Ok(Some(routes)),
-        }
+    /// Says what the cluster does after Ctrl-C.
+    fn leave(&self) {
+        let stack = &self.plan.stack;
+        eprintln!(
+            "Operation continuing in background.\nUse `shoal stack ps {stack}` to check progress."
+        );
+        warn(&self.plan.describe_interruption(self.plan.services.len()));
+        self.lock.set_interrupt_message(Vec::new());
     }
 
-    /// Runs a wait during which a newer command may supersede this one.
-    async fn while_waiting<T>(&self, wait: impl Future<Output = T>) -> Result<T, CliError> {
+    /// Returns the services that a newer command has to name in order to supersede this one.
+    fn changed_services(&self) -> Vec<&str> {
         let mut services = self.plan.written(self.plan.services.len());
-        services.extend(self.plan.release.members.keys().map(String::as_str));
-        self.lock.while_waiting(&services, wait).await
-    }
-
-    /// Returns the specs whose routes are checked. A site that the plan leaves out may depend on a service in it.
-    fn routed_specs(&self) -> impl Iterator<Item = &ServiceSpec> {
-        let fronts = self
-            .plan
-            .release
-            .fronts
-            .iter()
-            .filter(|name| self.plan.step(name).is_none());
-        self.specs()
-            .chain(fronts.filter_map(|name| self.cluster.spec(name)))
-    }
-
-    fn specs(&self) -> impl Iterator<Item = &ServiceSpec> {
-        self.plan.services.iter().map(|step| &step.spec)
-    }
-
-    fn changed_steps(&self) -> impl Iterator<Item = &ServiceStep> {
-        let steps = self.plan.services.iter();
-        steps.filter(|step| step.action != Action::Keep)
+        services.extend(
+            self.plan
+                .release
+                .members
+                .iter()
+                .map(|member| member.name.as_str()),
+        );
+        services
     }
 }
 
@@ -320,6 +281,14 @@ fn print_line(line: &str) -> Result<(), CliError> {
     print(&format!("{}\n", printable(line)))
 }
 
-fn failed<E: Display>(verb: &str, name: &str) -> impl FnOnce(E) -> CliError {
-    move |error| CliError::Failed(format!("failed to {verb} {name}: {error}"))
+/// Says which request has failed. An outage remains one.
+fn failed(verb: &str, name: &str) -> impl FnOnce(CliError) -> CliError {
+    move |error| {
+        let message = format!("failed to {verb} {name}: {error}");
+        if error.is_outage() {
+            CliError::Disconnected(message)
+        } else {
+            CliError::Failed(message)
+        }
+    }
 }

@@ -5,16 +5,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::json;
 use shoal_protocol::docker_api::{
     File, KnownVolume, Network, Node, NodeChoice, NodePaths, NodeRequest, NodeVolumes, PathStatus,
-    PlanRequest, PlanReview, Service, Task, Upgrade,
+    PlanRequest, PlanReview, Service, ServiceState, Task, Upgrade,
 };
 use shoal_protocol::spec::ServiceSpec;
 use shoal_protocol::{Kind, Level, TaskState};
 
 use super::{belongs, of_stack};
 use crate::client::{Client, escape};
+use crate::commands::tasks::slot_name;
 use crate::error::CliError;
 use crate::filter::{Filter, query};
-use crate::progress::newest_by_slot;
+use crate::progress::observer::{Observer, Scope};
 
 /// Upper bound on the names in the filter of one request. More names take more requests.
 const NAMES_PER_REQUEST_MAX: usize = 64;
@@ -26,6 +27,10 @@ pub(super) struct Cluster {
     pub(super) services: BTreeMap<String, Service>,
     /// The tasks of the stack by service ID.
     pub(super) tasks: BTreeMap<String, Vec<Task>>,
+    /// What the cluster says about the services of the stack, by name.
+    pub(super) states: BTreeMap<String, ServiceState>,
+    /// True if the daemon is older than the label of migrations.
+    pub(super) is_daemon_older: bool,
     /// The networks that span the cluster, by name.
     pub(super) networks: BTreeMap<String, Network>,
     /// All secrets, and the configs that the stack owns or names, by kind and name.
@@ -82,6 +87,12 @@ impl Cluster {
                 .or_default()
                 .push(task);
         }
+
+        let observer = Observer::new(client, Scope::Stack(stack));
+        for state in observer.read().await?.services {
+            cluster.states.insert(state.spec.name.clone(), state);
+        }
+        cluster.is_daemon_older = observer.is_daemon_older();
 
         cluster.read_files(client, Kind::Secret, "").await?;
         cluster.read_files(client, Kind::Config, &own).await?;
@@ -207,12 +218,20 @@ impl Cluster {
 
     /// Returns the states of a service's tasks that have terminated and have no successor.
     pub(super) fn final_states(&self, service: &Service) -> Vec<TaskState> {
-        let newest =
-            newest_by_slot(self.tasks.get(&service.id).into_iter().flatten()).into_values();
-        let ended = newest.filter(|task| {
+        // A task that has outlived its successor counts as the newest of its slot.
+        let mut tasks = Vec::from_iter(self.tasks.get(&service.id).into_iter().flatten());
+        tasks.sort_by_key(|task| (task.desired_state <= TaskState::Running, &task.created_at));
+        let newest = BTreeMap::from_iter(tasks.into_iter().map(|task| (slot_name(task), task)));
+
+        let ended = newest.into_values().filter(|task| {
             task.desired_state == TaskState::Shutdown && task.status.state.is_terminal()
         });
         ended.map(|task| task.status.state).collect()
+    }
+
+    /// Returns true if a service of the stack runs, with no update in progress and no crash.
+    pub(super) fn is_steady(&self, name: &str) -> bool {
+        self.states.get(name).is_some_and(shoal_release::is_steady)
     }
 
     /// Returns the current spec of a service.

@@ -84,14 +84,20 @@ pub(super) fn last_succeeded(cluster: &Cluster, stack: &str) -> Option<u64> {
     (last.result == Outcome::Succeeded.name()).then_some(last.revision)
 }
 
-/// Returns true if a stack has services, and has not failed ever since it was created.
+/// Returns true if a version of a stack has served: one of its deployments has succeeded, or it is older than its history.
 pub(super) fn has_good_state(cluster: &Cluster, stack: &str) -> bool {
     let entries = read(cluster, stack);
-    let has_only_failed = entries.first().is_some_and(|first| first.revision == 1)
-        && entries
-            .iter()
-            .all(|entry| entry.result == Outcome::Failed.name());
-    cluster.services_of(stack).next().is_some() && !has_only_failed
+    let is_complete = entries.first().is_some_and(|first| first.revision == 1);
+    let has_succeeded = entries
+        .iter()
+        .any(|entry| entry.result == Outcome::Succeeded.name());
+
+    // Its services may have started after the deployment gave up, or Docker's client may have deployed them.
+    let mut services = cluster.services_of(stack).peekable();
+    services.peek().is_some()
+        && (has_succeeded
+            || !is_complete
+            || services.all(|service| cluster.is_steady(&service.spec.name)))
 }
 
 /// Returns the config with the history so far, and a new entry for a plan.
@@ -165,6 +171,20 @@ pub(super) fn earlier_routes(cluster: &Cluster, stack: &str) -> RouteStatuses {
         .pop()
         .and_then(|config| decoded(config).pop());
     last.unwrap_or_default().routes
+}
+
+/// Returns true if the last command has written a service, and has then ended without a result, as after Ctrl-C.
+pub(super) fn was_interrupted_after(cluster: &Cluster, stack: &str, service: &str) -> bool {
+    let Some(config) = stored(cluster, stack).pop() else {
+        return false;
+    };
+    let reported = config.spec.labels.get(RESULT_LABEL);
+    let expected = decoded(config).pop().unwrap_or_default().expected;
+
+    Outcome::from_name(reported.map_or("", String::as_str)) == Outcome::Unfinished
+        && expected
+            .iter()
+            .any(|change| change.name == service && change.written(cluster).is_some())
 }
 
 fn decoded(config: &File) -> Vec<Entry> {

@@ -10,7 +10,7 @@ use super::build::{is_built, is_on_a_node};
 use crate::client::Client;
 use crate::error::CliError;
 use crate::output::warn;
-use crate::registry::{self, RegistryArgs, Resolver};
+use crate::registry::{self, RegistryArgs, Resolver, Unpinned};
 
 /// When an image's digest is looked up in its registry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -63,7 +63,9 @@ pub(super) async fn pin(
         let mut unpinned = resolver
             .pin(client, &mut spec.task_template, flags, auth.as_deref())
             .await?;
-        if unpinned.as_ref().is_some_and(|unpinned| unpinned.is_denied)
+        if unpinned
+            .as_ref()
+            .is_some_and(|unpinned| unpinned.is_denied || unpinned.is_missing)
             && let Some(running) = running
             && Resolver::pin_as_service(client, &mut spec.task_template, &running.id).await
         {
@@ -75,9 +77,12 @@ pub(super) async fn pin(
         let pinned = format!("{}@", spec.task_template.container_spec.image);
         kept =
             kept.filter(|old| unpinned.is_some() && old.container_spec.image.starts_with(&pinned));
+        // A tag that has vanished would leave the old code running, as a denied one would.
+        let is_refused =
+            |unpinned: &Unpinned| unpinned.is_denied || unpinned.is_missing && kept.is_some();
         if let Some(denied) = unpinned
             .as_ref()
-            .filter(|unpinned| unpinned.is_denied && !unpinned.may_be_loaded)
+            .filter(|unpinned| is_refused(unpinned) && !unpinned.may_be_loaded)
         {
             // An image that was loaded on the nodes has no digest from a registry, and needs none.
             if kept.is_some() || !is_on_a_node(client, &named).await? {

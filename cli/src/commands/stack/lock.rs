@@ -80,6 +80,8 @@ pub(super) struct Lock<'a> {
     id: RefCell<Option<String>>,
     /// The value for [`WAITING_LABEL`]. It is locked during a renewal, as two at once would conflict.
     waits_for: Mutex<Option<String>>,
+    /// True if the stored lock may have that label.
+    is_announced: Cell<bool>,
     /// True while [`Self::until_interrupted`] or [`Self::defer_interrupt`] handles the first signal.
     is_signal_handled: Cell<bool>,
     /// The lines to print if a signal cancels the work now.
@@ -99,6 +101,7 @@ pub(super) async fn hold<T>(
         stack,
         id: RefCell::new(None),
         waits_for: Mutex::default(),
+        is_announced: Cell::new(false),
         is_signal_handled: Cell::new(false),
         interrupt_message: RefCell::default(),
     };
@@ -200,23 +203,37 @@ impl Lock<'_> {
         services: &[&str],
         wait: impl Future<Output = T>,
     ) -> Result<T, CliError> {
-        self.announce(Some(services.join(","))).await?;
+        self.announce(Some(services)).await?;
         let result = wait.await;
         self.announce(None).await?;
         Ok(result)
     }
 
-    async fn announce(&self, waits_for: Option<String>) -> Result<(), CliError> {
+    /// Ends a wait, if one was announced. Fails if another command has taken over the stack.
+    pub(super) async fn stop_waiting(&self) -> Result<(), CliError> {
+        if self.is_announced.get() {
+            self.announce(None).await
+        } else {
+            self.confirm().await
+        }
+    }
+
+    /// Tells newer commands that this one only waits for these services, or with `None` that it no longer does.
+    pub(super) async fn announce(&self, waits_for: Option<&[&str]>) -> Result<(), CliError> {
         let Some(path) = self.path() else {
             return Ok(());
         };
-        *self.waits_for.lock().await = waits_for;
+        *self.waits_for.lock().await = waits_for.map(|services| services.join(","));
+        self.is_announced.set(true);
 
         // The update may conflict with that of a newer command, or meet a change of the lease holder.
         let began = Instant::now();
         loop {
             match self.renew(&path).await {
-                Ok(true) => return Ok(()),
+                Ok(true) => {
+                    self.is_announced.set(waits_for.is_some());
+                    return Ok(());
+                }
                 Ok(false) => return Err(self.lost()),
                 Err(error) if began.elapsed() >= RELEASE_TIMEOUT => return Err(error),
                 Err(_) => sleep(POLL_INTERVAL).await,

@@ -1,13 +1,12 @@
 //! Derives the outcome of a deployment from the state of its services, whether or not its client saw the end. Pure.
 
 use serde::{Deserialize, Serialize};
-use shoal_protocol::TaskState;
-use shoal_protocol::docker_api::{Service, Task};
-use shoal_protocol::value::UpdateState;
+use shoal_protocol::docker_api::ServiceState;
+use shoal_release::slots::{Slots, is_done};
+use shoal_release::{Intent, Route, Status};
 
 use super::cluster::Cluster;
 use super::plan::{Action, Plan, diff};
-use crate::progress::newest_by_slot;
 
 /// The result of a deployment or rollback.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -55,7 +54,7 @@ impl Outcome {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub(super) struct Expected {
-    name: String,
+    pub(super) name: String,
     /// The service's version index before the change; 0 for a new service.
     index: u64,
     /// A hash of its new version.
@@ -68,11 +67,11 @@ pub(super) struct Expected {
 
 impl Expected {
     /// Returns the service once the change has been written, which increases its index.
-    pub(super) fn written<'a>(&self, cluster: &'a Cluster) -> Option<&'a Service> {
+    pub(super) fn written<'a>(&self, cluster: &'a Cluster) -> Option<&'a ServiceState> {
         cluster
-            .services
+            .states
             .get(&self.name)
-            .filter(|service| service.version.index > self.index)
+            .filter(|service| service.index > self.index)
     }
 }
 
@@ -90,6 +89,13 @@ enum State {
 /// Returns the changes of a plan.
 pub(super) fn expected(plan: &Plan, cluster: &Cluster) -> Vec<Expected> {
     let mut expected = Vec::new();
+    // The cluster judges the route of a guarded site, but not the route in front of a backend.
+    let has_front = !plan.release.sites.is_empty()
+        && plan.services.iter().any(|step| {
+            step.action != Action::Keep
+                && step.spec.is_guarded()
+                && Route::of(&step.spec).is_empty()
+        });
     for step in plan
         .services
         .iter()
@@ -102,7 +108,7 @@ pub(super) fn expected(plan: &Plan, cluster: &Cluster) -> Vec<Expected> {
             version: diff::version_of(&step.spec.task_template.container_spec),
             is_rollback: step.action == Action::Rollback,
             runs_once: step.is_one_shot || step.spec.mode.is_job(),
-            needs_client: !plan.release.fronts.is_empty() || !plan.pruned.is_empty(),
+            needs_client: has_front || !plan.pruned.is_empty(),
         });
     }
     expected
@@ -144,71 +150,22 @@ fn state(expected: &Expected, cluster: &Cluster) -> State {
         return State::Failed;
     }
 
-    match service.update_state() {
-        Some(UpdateState::Paused | UpdateState::RollbackPaused) => State::Failed,
-        Some(UpdateState::RollbackStarted | UpdateState::RollbackCompleted)
-            if !expected.is_rollback =>
-        {
-            State::Failed
-        }
-        Some(UpdateState::Updating | UpdateState::RollbackStarted) => State::Pending,
-        Some(UpdateState::Completed | UpdateState::RollbackCompleted) if !expected.runs_once => {
-            State::Complete
-        }
-        // A deployment starts no run of a scheduled job, so there are no tasks to wait for.
-        Some(_) | None if service.schedule().is_some() => State::Complete,
-        Some(_) | None => state_of_tasks(service, expected.runs_once, cluster),
-    }
-}
-
-/// Derives the state of a service from the newest task of each slot.
-fn state_of_tasks(service: &Service, runs_once: bool, cluster: &Cluster) -> State {
-    let version = diff::version_of(&service.spec.task_template.container_spec);
-    let mut newest = Vec::from_iter(newest_by_slot(tasks(service, cluster)).into_values());
-    newest.retain(|task| diff::version_of(&task.spec.container_spec) == version);
-
-    let mut running = 0;
-    let mut complete = 0;
-    for task in newest {
-        // True if the cluster no longer wants the task to run.
-        let is_final = task.desired_state > TaskState::Running;
-        match task.status.state {
-            TaskState::Running if !runs_once && !is_final => running += 1,
-            TaskState::Complete if is_final => complete += 1,
-            TaskState::Failed if is_final => return State::Failed,
-            _ if is_final && !runs_once => {}
-            _ => return State::Pending,
-        }
-    }
-
-    if running + complete < service.spec.tasks_at_once().unwrap_or(1) {
-        State::Pending
-    } else if running > 0 {
-        State::Running
+    let intent = if expected.is_rollback {
+        Intent::Rollback
     } else {
-        State::Complete
+        Intent::Update
+    };
+    let has_ended = service.is_scheduled
+        || service.spec.mode.is_job()
+        || Slots::of(service, intent).all(is_done);
+    match Status::of(service, intent) {
+        Status::Failed(_) | Status::RollingBack(_) => State::Failed,
+        Status::Starting | Status::Watched => State::Pending,
+        Status::Running | Status::Converged if has_ended => State::Complete,
+        Status::Running | Status::Converged if expected.runs_once => State::Pending,
+        Status::Running => State::Running,
+        Status::Converged => State::Complete,
     }
-}
-
-fn tasks<'a>(service: &Service, cluster: &'a Cluster) -> impl Iterator<Item = &'a Task> + use<'a> {
-    cluster.tasks.get(&service.id).into_iter().flatten()
-}
-
-/// Returns true if a service need not be monitored: no update is in progress, all its tasks run, and no task of its
-/// current version has crashed.
-pub(super) fn is_steady(service: &Service, cluster: &Cluster) -> bool {
-    let version = diff::version_of(&service.spec.task_template.container_spec);
-    let has_crashed = tasks(service, cluster).any(|task| {
-        task.status.state == TaskState::Failed
-            && diff::version_of(&task.spec.container_spec) == version
-    });
-    let is_at_rest = matches!(
-        service.update_state(),
-        None | Some(UpdateState::Completed | UpdateState::RollbackCompleted)
-    );
-
-    let state = state_of_tasks(service, false, cluster);
-    is_at_rest && !has_crashed && matches!(state, State::Running | State::Complete)
 }
 
 #[cfg(test)]
@@ -221,16 +178,15 @@ mod tests {
     /// Returns a cluster whose service `web` has this index, image, update state and one task.
     fn cluster(index: u64, image: &str, update: &str, task: &str) -> Cluster {
         let template = json!({"ContainerSpec": {"Image": image}});
+        let task = json!({"Slot": 1, "IsUpToDate": true, "Desired": "running", "State": task});
         let mut service =
-            json!({"ID": "web", "Version": {"Index": index}, "Spec": {"TaskTemplate": template}});
+            json!({"Index": index, "Spec": {"TaskTemplate": template}, "Tasks": [task]});
         if !update.is_empty() {
-            service["UpdateStatus"] = json!({"State": update});
+            service["Update"] = update.into();
         }
-        let task = json!({"Slot": 1, "Spec": template, "DesiredState": "running", "Status": {"State": task}});
 
         Cluster {
-            services: [("web".to_owned(), read_value(service).unwrap())].into(),
-            tasks: [("web".to_owned(), vec![read_value(task).unwrap()])].into(),
+            states: [("web".to_owned(), read_value(service).unwrap())].into(),
             ..Cluster::default()
         }
     }
@@ -238,7 +194,7 @@ mod tests {
     #[test]
     fn the_cluster_decides_what_a_client_has_not_seen() {
         use Outcome::{Detached, Failed, Succeeded, Unfinished};
-        let new = &cluster(2, "v2", "", "running").services["web"].spec;
+        let new = &cluster(2, "v2", "", "running").states["web"].spec;
         let expected = [Expected {
             name: "web".into(),
             index: 1,
@@ -274,11 +230,7 @@ mod tests {
             ("", "failed", false),
         ] {
             let cluster = cluster(1, "v1", update, task);
-            assert_eq!(
-                is_steady(&cluster.services["web"], &cluster),
-                want,
-                "{update}, {task}"
-            );
+            assert_eq!(cluster.is_steady("web"), want, "{update}, {task}");
         }
     }
 }

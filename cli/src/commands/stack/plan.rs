@@ -9,10 +9,11 @@ use shoal_protocol::Kind;
 use shoal_protocol::docker_api::{CopySource, DataCopy, File, FileBody};
 use shoal_protocol::object::network::NetworkRequest;
 use shoal_protocol::spec::{ServiceSpec, sent_files};
+use shoal_release::OnFailure;
 
 use super::binds::local::EntryKind;
 use super::binds::{NewStorage, SOURCE_LABEL};
-use super::release::{OnFailure, Release};
+use super::release::Release;
 
 mod checks;
 pub(super) mod deployment;
@@ -23,6 +24,7 @@ mod guard;
 pub(super) mod handover;
 #[cfg(test)]
 mod handover_tests;
+mod migrations;
 mod old_migrations;
 mod release;
 pub(super) mod review;
@@ -88,6 +90,8 @@ pub(super) struct ServiceStep {
     pub(super) on_failure: OnFailure,
     /// True if another service waits for this one to complete.
     pub(super) is_one_shot: bool,
+    /// True for a migration that is not run, because a newer one has.
+    pub(super) is_outdated: bool,
     /// The deployed service of which this is the new name; empty if there is none.
     pub(super) renamed_from: String,
     /// True if `--migrate-data` would give it the volumes that are named after that service.
@@ -106,6 +110,11 @@ impl ServiceStep {
     /// Returns true if a running service gives up its data, a port or a route before this one is written.
     pub(super) fn takes_over(&self) -> bool {
         !self.partners().is_empty()
+    }
+
+    /// Returns true if the step takes more than one request: it takes something over, or copies data.
+    pub(super) fn is_handover(&self) -> bool {
+        self.takes_over() || !self.copies.is_empty()
     }
 
     /// Returns the names of those services. A service whose data is migrated is its own partner.

@@ -8,6 +8,7 @@ use super::cluster::{self, Cluster};
 use super::lock::{Lock, Purpose};
 use super::plan::{Action, Plan, review};
 use super::project::StackArg;
+use super::release::Release;
 use super::rollback_record::{self, REFUSED_LABEL, Record, UNFINISHED_LABEL};
 use super::{images, migrations, plan, revisions};
 use crate::client::{Client, escape};
@@ -84,6 +85,7 @@ async fn roll_back(
 
     let mut plan = make_plan(client, stack, record, &mut cluster).await?;
     plan.commit = commit;
+    plan.release = Release::of_rollback(&plan, &cluster);
 
     // Nodes keep the images of a plain rollback, which must not wait for one that is slow to list them.
     if args.to.is_some() || args.apply.dry_run {

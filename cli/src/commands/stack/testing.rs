@@ -169,6 +169,23 @@ impl Fixture {
         self.apply(&plan);
     }
 
+    /// Writes the first `steps` of a deployment, whose client then exits without a result.
+    pub(super) fn interrupt(&mut self, file: &str, steps: usize) {
+        let mut plan = self.plan(file).unwrap();
+        let history = history_record::next(&plan, String::new(), Default::default(), &self.cluster);
+        self.store(Kind::Config, &history);
+
+        plan.services.truncate(steps);
+        self.apply(&plan);
+        for step in &plan.services {
+            self.cluster
+                .states
+                .entry(step.spec.name.clone())
+                .or_default()
+                .index += 1;
+        }
+    }
+
     /// Carries out a plan, but does not mark the deployment as finished.
     pub(super) fn apply(&mut self, plan: &Plan) {
         if let RecordChange::Replace(Some(record)) = &plan.record {

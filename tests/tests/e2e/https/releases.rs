@@ -22,6 +22,7 @@ use super::manual::with_programs;
 use super::site::{PYTHON, Site};
 use crate::WAIT;
 
+mod passwords;
 mod stacks;
 
 /// Chromium resolves this name to the loopback address.

@@ -193,7 +193,9 @@ fn life_cycle(lab: &Lab) -> Result<()> {
     fs::write(dir.path().join("conf"), "other")?;
     let planned = deploy(&["--dry-run"])?;
     ensure!(
-        planned == "create config st_conf.v2\nupdate service st_web: file /conf changes\n",
+        planned
+            == "create config st_conf.v2\nupdate service st_job: it runs again, as st_web changes\n\
+                    update service st_web: file /conf changes\n",
         "{planned}"
     );
 

@@ -10,16 +10,16 @@ use std::hash::{BuildHasher, RandomState};
 
 use shoal_protocol::docker_api::{Created, HoldRequest, ReleaseRequest, ReleasedService, Service};
 use shoal_protocol::write::release::{HOLD_EXPIRY, HoldStep};
+use shoal_release::ServiceWrite;
 use tokio::time::sleep;
 
 use super::objects::NewIds;
-use super::{Executor, failed, print_line};
+use super::{Executor, failed, print_line, stopped};
 use crate::client::Client;
+use crate::commands::stack::migrate_data;
 use crate::commands::stack::plan::{self, Action, ServiceStep, handover};
-use crate::commands::stack::{migrate_data, wait};
 use crate::error::CliError;
 use crate::output::warn;
-use crate::progress::{Changed, Intent, Watchdog};
 
 /// The holds of one deployment.
 pub(super) struct Holds<'a> {
@@ -112,7 +112,6 @@ impl Executor<'_> {
         &self,
         group: &[&ServiceStep],
         holds: &Holds<'_>,
-        watchdog: &Watchdog,
     ) -> Result<(), CliError> {
         for step in group {
             for name in &step.stops {
@@ -124,9 +123,7 @@ impl Executor<'_> {
                 let stop = holds.send(vec![service.id.clone()], HoldStep::Stop);
                 self.lock.defer_interrupt(stop).await?;
             }
-            self.lock
-                .until_interrupted(self.copy_data(step, watchdog))
-                .await?;
+            self.lock.until_interrupted(self.copy_data(step)).await?;
         }
         Ok(())
     }
@@ -137,14 +134,10 @@ impl Executor<'_> {
             .collect()
     }
 
-    pub(super) async fn copy_data(
-        &self,
-        step: &ServiceStep,
-        watchdog: &Watchdog,
-    ) -> Result<(), CliError> {
+    pub(super) async fn copy_data(&self, step: &ServiceStep) -> Result<(), CliError> {
         // Once a service is removed, the daemon no longer shows whether its tasks still run.
         for service in self.stopped_for(step) {
-            wait::until_stopped(self.client, service, watchdog).await?;
+            stopped::until_stopped(self.client, service, self.args.limit()).await?;
         }
 
         for copy in &step.copies {
@@ -155,13 +148,14 @@ impl Executor<'_> {
         Ok(())
     }
 
-    /// Makes all changes of a group at once, and returns its first service.
+    /// Makes all changes of a group at once. `write` is that of its first step.
     pub(super) async fn write_group(
         &self,
+        write: &ServiceWrite,
         group: &[&ServiceStep],
         holds: &Holds<'_>,
         ids: &NewIds<'_>,
-    ) -> Result<Changed, CliError> {
+    ) -> Result<(), CliError> {
         let stopped = Vec::from_iter(group.iter().flat_map(|step| self.stopped_for(step)));
         let mut request = ReleaseRequest {
             services: self.departures(group)?,
@@ -175,9 +169,12 @@ impl Executor<'_> {
                 .services
                 .push(self.change_of(step, true, ids).await?);
         }
-        request
-            .services
-            .push(self.change_of(first, false, ids).await?);
+        let mut change = self.change_of(first, false, ids).await?;
+        change.version = write.index.unwrap_or_default();
+        if let Some(spec) = &mut change.spec {
+            write.keep_replicas(spec);
+        }
+        request.services.push(change);
 
         let name = &first.spec.name;
         self.announce(first)?;
@@ -201,11 +198,7 @@ impl Executor<'_> {
             holds.add(&self.cluster.services[&step.spec.name]);
             holds.written.borrow_mut().insert(step.spec.name.clone());
         }
-        Ok(Changed {
-            id: created.id,
-            name: name.clone(),
-            intent: Intent::Update,
-        })
+        Ok(())
     }
 
     /// Returns the changes of a group's partners that have left the file: they are removed, or stay without replicas.
@@ -261,20 +254,16 @@ impl Executor<'_> {
         &self,
         step: &ServiceStep,
         holds: &Holds<'_>,
-    ) -> Result<Changed, CliError> {
+    ) -> Result<(), CliError> {
         let name = step.spec.name.clone();
         let id = self.cluster.services[&name].id.clone();
         self.announce(step)?;
 
         holds
-            .send(vec![id.clone()], HoldStep::End)
+            .send(vec![id], HoldStep::End)
             .await
             .map_err(failed("update service", &name))?;
         holds.held.borrow_mut().remove(&name);
-        Ok(Changed {
-            id,
-            name,
-            intent: Intent::Update,
-        })
+        Ok(())
     }
 }

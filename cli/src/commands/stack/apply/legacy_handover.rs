@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use shoal_protocol::docker_api::{Service, Updated};
 use shoal_protocol::spec::ServiceSpec;
+use shoal_release::ServiceWrite;
 
 use super::objects::NewIds;
 use super::{Executor, failed, print_line};
@@ -14,7 +15,6 @@ use crate::client::escape;
 use crate::commands::stack::plan::{ServiceStep, handover};
 use crate::error::CliError;
 use crate::output::warn;
-use crate::progress::{Changed, Watchdog};
 
 /// The new versions of the services that were stopped or have released a route before their own step.
 pub(super) type Versions = BTreeMap<String, u64>;
@@ -25,7 +25,6 @@ impl Executor<'_> {
         &self,
         step: &ServiceStep,
         versions: &mut Versions,
-        watchdog: &Watchdog,
     ) -> Result<(), CliError> {
         // After a failure or Ctrl-C the step never runs, so the services that were stopped for it must be restarted.
         let work = async {
@@ -33,7 +32,7 @@ impl Executor<'_> {
             let stop = self.stop(step, versions);
             self.lock.defer_interrupt(stop).await?;
 
-            let copy = self.copy_data(step, watchdog);
+            let copy = self.copy_data(step);
             self.lock.until_interrupted(copy).await
         };
         match work.await {
@@ -45,10 +44,11 @@ impl Executor<'_> {
     /// Removes the services that a step replaces, takes over routes, and writes the step's own service.
     pub(super) async fn finish_step(
         &self,
-        step: &ServiceStep,
+        write: &ServiceWrite,
         versions: &mut Versions,
         ids: &NewIds<'_>,
-    ) -> Result<Changed, CliError> {
+    ) -> Result<(), CliError> {
+        let step = &self.plan.services[write.step];
         self.remove(&step.replaces).await?;
         for former in &step.takes_routes_of {
             let rewritten = self.rewrite(former, versions).await;
@@ -58,9 +58,8 @@ impl Executor<'_> {
             };
         }
 
-        let version = versions.get(&step.spec.name).copied();
-        match self.write_service(step, version, ids).await {
-            Ok(changed) => Ok(changed),
+        match self.write_service(write, versions, ids).await {
+            Ok(()) => Ok(()),
             Err(error) => Err(self.restart_stopped(step, error).await),
         }
     }

@@ -82,8 +82,9 @@ impl Executor<'_> {
         };
 
         for node in storage.nodes.keys() {
-            let archive =
-                local::archive(&storage.entries).map_err(failed("read", &storage.source))?;
+            let archive = local::archive(&storage.entries).map_err(|error| {
+                CliError::Failed(format!("failed to read {}: {error}", storage.source))
+            })?;
             let path = format!(
                 "/shoal/volumes/{}/archive?node={}",
                 escape(volume),
@@ -102,7 +103,7 @@ impl Executor<'_> {
     pub(super) async fn clean_up(&self) -> Result<(), CliError> {
         self.remove(&self.plan.pruned).await?;
         if self.plan.record == RecordChange::Consume {
-            return self.remove_records().await;
+            return self.remove_records(self.cluster).await;
         }
 
         // The snapshot in `self.cluster` predates the new rollback record and the services' new specs.
@@ -157,8 +158,8 @@ impl Executor<'_> {
         )))
     }
 
-    pub(super) async fn remove_records(&self) -> Result<(), CliError> {
-        for record in rollback_record::stored(self.cluster, &self.plan.stack) {
+    pub(super) async fn remove_records(&self, cluster: &Cluster) -> Result<(), CliError> {
+        for record in rollback_record::stored(cluster, &self.plan.stack) {
             self.client
                 .delete(&format!("/configs/{}", escape(&record.id)))
                 .await

@@ -1,106 +1,95 @@
-//! Writes the services of a plan, each once those that it depends on are ready.
+//! Performs the writes of services that a release asks for.
+
+use std::time::Duration;
 
 use shoal_protocol::Level;
 use shoal_protocol::docker_api::{Created, Updated};
 use shoal_protocol::spec::ServiceSpec;
-use shoal_protocol::value::UpdateState;
+use shoal_release::{Change, ServiceWrite};
 
 use super::handover::Holds;
 use super::legacy_handover::Versions;
 use super::objects::NewIds;
-use super::{Abort, Executor, failed, print_line};
+use super::{Executor, failed, print_line};
 use crate::client::escape;
-use crate::commands::stack::plan::{Action, RecordChange, ServiceStep, terms, versions};
-use crate::commands::stack::wait::{self, Need};
+use crate::commands::stack::build::is_on_a_node;
+use crate::commands::stack::plan::{Action, ServiceStep, terms, versions};
 use crate::commands::volume::estimate_pause;
 use crate::error::CliError;
 use crate::output::{is_for_people, warn};
-use crate::progress::{Changed, Intent, Watchdog};
 use crate::registry::{self, RegistryArgs};
 
+/// Timeout for nodes to pull the image of a service without tasks.
+const PULL_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+
 impl Executor<'_> {
-    /// Returns the services that are still to be waited for.
-    pub(super) async fn write_services(
+    /// Returns true if the step at `position` takes something over, or an earlier one has written or stopped its service.
+    pub(super) fn is_handover(
         &self,
-        ids: &NewIds<'_>,
-        watchdog: &Watchdog,
-    ) -> Result<Vec<Changed>, Abort> {
-        let holds = Holds::new(self.client);
-        let written = tokio::select! {
-            biased;
-            written = self.write_in_order(&holds, ids, watchdog) => written,
-            never = holds.renew() => match never {},
-        };
-        holds.end_all().await;
-
-        // One-shot services, such as migrations, are waited for by the services that depend on them.
-        let pairs = self.plan.services.iter().zip(written?);
-        Ok(pairs
-            .filter(|(step, _)| !step.is_one_shot)
-            .map(|(_, changed)| changed)
-            .collect())
-    }
-
-    async fn write_in_order(
-        &self,
+        position: usize,
         holds: &Holds<'_>,
-        ids: &NewIds<'_>,
-        watchdog: &Watchdog,
-    ) -> Result<Vec<Changed>, Abort> {
-        let mut written = Vec::new();
-        let mut versions = Versions::new();
-        for (done, step) in self.plan.services.iter().enumerate() {
-            self.wait_for_dependencies(step, &written, watchdog).await?;
-            if step.action != Action::Keep {
-                self.lock.confirm().await?;
-            }
-
-            let changed = self
-                .take_step(done, holds, &mut versions, ids, watchdog)
-                .await;
-            written.push(changed.map_err(|error| Abort::of_step(error, done))?);
-        }
-        Ok(written)
+        versions: &Versions,
+    ) -> bool {
+        let step = &self.plan.services[position];
+        step.is_handover() || holds.has_written(step) || versions.contains_key(&step.spec.name)
     }
 
-    async fn take_step(
+    pub(super) async fn take_step(
         &self,
-        done: usize,
+        write: &ServiceWrite,
         holds: &Holds<'_>,
         versions: &mut Versions,
         ids: &NewIds<'_>,
-        watchdog: &Watchdog,
-    ) -> Result<Changed, CliError> {
+    ) -> Result<(), CliError> {
+        let done = write.step;
         let step = &self.plan.services[done];
         if holds.has_written(step) {
             self.expect_write(done);
             return self.end_hold(step, holds).await;
         }
+        if write.change == Change::Keep {
+            return Ok(());
+        }
 
         // Docker's request for an update can neither include other services nor skip the checks.
-        let is_unchecked = self.args.skip_checks && step.action == Action::Update;
-        if !step.takes_over() && step.copies.is_empty() && !is_unchecked {
+        let is_unchecked = self.args.skip_checks && write.change == Change::Update;
+        if !step.is_handover() && !is_unchecked {
             self.expect_write(done);
-            return self
-                .write_service(step, versions.get(&step.spec.name).copied(), ids)
-                .await;
+            return self.write_service(write, versions, ids).await;
         }
 
         // Until this service is written, nothing serves in place of its predecessors.
         if self.cluster.has_level(Level::RELEASES) {
             let group = self.group_of(done, holds);
-            self.hold_and_copy(&group, holds, watchdog).await?;
+            self.hold_and_copy(&group, holds).await?;
             self.expect_write(done);
             self.lock
-                .defer_interrupt(self.write_group(&group, holds, ids))
+                .defer_interrupt(self.write_group(write, &group, holds, ids))
                 .await
         } else {
-            self.stop_and_copy(step, versions, watchdog).await?;
+            self.stop_and_copy(step, versions).await?;
             self.expect_write(done);
             self.lock
-                .defer_interrupt(self.finish_step(step, versions, ids))
+                .defer_interrupt(self.finish_step(write, versions, ids))
                 .await
         }
+    }
+
+    /// Has nodes pull the images that no task pulls now.
+    pub(super) async fn pull_idle_images(&self) -> Result<(), CliError> {
+        for spec in self.idle_steps().map(|step| &step.spec) {
+            let path = format!("/shoal/services/{}/pull", escape(&spec.name));
+            // An image that was loaded on one node may not be available to the others.
+            if let Err(error) = self.client.post_and_wait(&path, PULL_TIMEOUT).await
+                && !is_on_a_node(self.client, &spec.task_template.container_spec.image).await?
+            {
+                return Err(CliError::Failed(format!(
+                    "failed to pull the image of {}: {error}",
+                    spec.name
+                )));
+            }
+        }
+        Ok(())
     }
 
     /// Counts the next step as done for the message after Ctrl-C. The daemon completes a write even if its response
@@ -109,80 +98,6 @@ impl Executor<'_> {
         let mut message = vec!["Interrupted.".to_owned()];
         message.extend(self.plan.describe_interruption(done + 1));
         self.lock.set_interrupt_message(message);
-    }
-
-    /// Returns what a step waits for: the name of each service, what it needs of it, and whether that is required.
-    fn needs_of<'s>(&self, step: &'s ServiceStep) -> Vec<(&'s str, Need, bool)> {
-        let mut needs = Vec::new();
-        for dependency in &step.after {
-            needs.push((
-                &*dependency.service,
-                Need::Condition(dependency.condition),
-                dependency.is_required,
-            ));
-        }
-
-        let is_rollback = self.plan.record == RecordChange::Consume;
-        for name in &step.needs {
-            let is_awaited = self.plan.step(name).is_some_and(|other| {
-                // Two new services may need each other to get ready, as a database does its initialiser.
-                let are_new = step.action == Action::Create && other.action == Action::Create;
-                other.spec.checks_readiness() && !other.is_one_shot && !are_new
-            });
-            let is_optional = step
-                .after
-                .iter()
-                .any(|other| other.service == *name && !other.is_required);
-            if is_awaited
-                && !is_optional
-                && (is_rollback || self.plan.release.members.contains_key(name))
-                && !self.args.detach
-            {
-                needs.push((name, Need::NewVersion, !is_rollback));
-            }
-        }
-        needs
-    }
-
-    /// Waits for the dependencies of the step that follows those `written`. Fails if a required one does not get ready.
-    async fn wait_for_dependencies(
-        &self,
-        step: &ServiceStep,
-        written: &[Changed],
-        watchdog: &Watchdog,
-    ) -> Result<(), Abort> {
-        let name = &step.spec.name;
-        let is_rest_unchanged = self.plan.services[written.len()..]
-            .iter()
-            .all(|step| step.action == Action::Keep);
-        for (other, need, is_required) in self.needs_of(step) {
-            let Some(other) = written.iter().find(|changed| changed.name == other) else {
-                continue;
-            };
-            if need == Need::NewVersion && is_rest_unchanged {
-                continue;
-            }
-
-            let wait = wait::for_dependency(self.client, name, other, need, watchdog);
-            let Some(reason) = self.while_waiting(wait).await?? else {
-                self.confirm_version(other).await?;
-                continue;
-            };
-
-            if is_required {
-                let state = if step.action == Action::Create {
-                    "is not deployed"
-                } else {
-                    "is left as it was"
-                };
-                return Err(Abort::Services {
-                    failures: vec![(other.clone(), format!("{name} {state}, as {reason}"))],
-                    done: written.len(),
-                });
-            }
-            warn(&[format!("continuing with {name}, although {reason}")]);
-        }
-        Ok(())
     }
 
     /// Returns the spec to write for a step, and the login to send with it.
@@ -209,41 +124,41 @@ impl Executor<'_> {
         Ok((spec, auth))
     }
 
+    /// `versions` has the services that this command has stopped. Their replicas are not those of a user.
     pub(super) async fn write_service(
         &self,
-        step: &ServiceStep,
-        version: Option<u64>,
+        write: &ServiceWrite,
+        versions: &Versions,
         ids: &NewIds<'_>,
-    ) -> Result<Changed, CliError> {
-        let (spec, auth) = self.prepare(step, ids).await?;
+    ) -> Result<(), CliError> {
+        let step = &self.plan.services[write.step];
+        let (mut spec, auth) = self.prepare(step, ids).await?;
         self.announce(step)?;
-        let Some(running) = self.cluster.services.get(&spec.name) else {
+        let (Some(running), Some(index)) = (self.cluster.services.get(&spec.name), write.index)
+        else {
             return self.create_service(&spec, auth.as_deref()).await;
         };
 
         // The daemon does not reveal stored credentials, so they are sent for an unchanged service too.
-        if step.action != Action::Keep || auth.is_some() {
-            let version = version.unwrap_or(running.version.index);
-            let spec = if step.action == Action::Keep {
-                &running.spec
-            } else {
-                &spec
-            };
-            self.update_service(step, &running.id, version, spec, auth.as_deref())
-                .await?;
+        if write.change == Change::Refresh {
+            if auth.is_none() {
+                return Ok(());
+            }
+            spec.clone_from(&running.spec);
         }
 
-        // Only an update fails by being rolled back. An unchanged service may still show an earlier rollback.
-        let intent = match step.action {
-            Action::Update => Intent::Update,
-            Action::Keep if running.update_state() == Some(UpdateState::Updating) => Intent::Update,
-            Action::Keep | Action::Create | Action::Rollback => Intent::Unchanged,
-        };
-        Ok(Changed {
-            id: running.id.clone(),
-            name: spec.name,
-            intent,
-        })
+        let version = versions.get(&spec.name).copied();
+        if version.is_none() {
+            write.keep_replicas(&mut spec);
+        }
+        self.update_service(
+            write.change,
+            &running.id,
+            version.unwrap_or(index),
+            &spec,
+            auth.as_deref(),
+        )
+        .await
     }
 
     pub(super) fn announce(&self, step: &ServiceStep) -> Result<(), CliError> {
@@ -263,11 +178,7 @@ impl Executor<'_> {
         Ok(())
     }
 
-    async fn create_service(
-        &self,
-        spec: &ServiceSpec,
-        auth: Option<&str>,
-    ) -> Result<Changed, CliError> {
+    async fn create_service(&self, spec: &ServiceSpec, auth: Option<&str>) -> Result<(), CliError> {
         let name = &spec.name;
         let planned = self.plan.is_reviewed;
         let created: Created = self
@@ -276,26 +187,21 @@ impl Executor<'_> {
             .await
             .map_err(failed("create service", name))?;
         self.warn_once(created.warnings);
-
-        Ok(Changed {
-            id: created.id,
-            name: name.clone(),
-            intent: Intent::Update,
-        })
+        Ok(())
     }
 
     async fn update_service(
         &self,
-        step: &ServiceStep,
+        change: Change,
         id: &str,
         version: u64,
         spec: &ServiceSpec,
         auth: Option<&str>,
     ) -> Result<(), CliError> {
-        let name = &step.spec.name;
+        let name = &spec.name;
         let resolve_image = self.cluster.new_images.contains(name);
         let planned = self.plan.is_reviewed;
-        let rollback = if step.action == Action::Rollback {
+        let rollback = if change == Change::Rollback {
             "&rollback=previous"
         } else {
             ""

@@ -1,190 +1,199 @@
-//! Explains why a release has failed, and returns its services to their previous version.
+//! Ends a release that has failed: explains why, and carries out its undo as a release of its own.
 
-use shoal_protocol::Level;
 use shoal_protocol::docker_api::Service;
+use shoal_protocol::spec::ServiceSpec;
 use shoal_protocol::value::UpdateState;
+use shoal_protocol::{Kind, Level};
+use shoal_release::{Cause, Outcome as Ending, Stay, Undo};
 
+use super::driver::{Driver, End, OUTAGE_MAX};
 use super::objects::NewIds;
-use super::{Abort, ApplyArgs, Executor};
-use crate::commands::route::deployed::{Baseline, Routes};
+use super::{ApplyArgs, Executor};
+use crate::commands::route::deployed::Checker;
 use crate::commands::stack::cluster::Cluster;
+use crate::commands::stack::failure::Report;
 use crate::commands::stack::outcome::Outcome;
-use crate::commands::stack::plan::{Action, RecordChange, diff};
-use crate::commands::stack::release::OnFailure;
+use crate::commands::stack::plan::{Action, RecordChange};
+use crate::commands::stack::rollback;
 use crate::commands::stack::rollback_record::{Previous, Record};
-use crate::commands::stack::{failure, rollback};
 use crate::error::CliError;
-use crate::output::{is_for_people, warn};
-use crate::progress::{Changed, Watchdog};
-
-/// Number of attempts to write the previous specs. The cluster may begin a rollback itself meanwhile, and a write
-/// of the release that was in doubt may still take effect.
-const ATTEMPTS_MAX: usize = 3;
+use crate::output::warn;
+use crate::progress::through_outage;
 
 impl Executor<'_> {
-    /// Returns true if the failure of this service undoes the release.
-    pub(super) fn is_undone_by(&self, service: &Changed) -> bool {
-        self.can_undo() && self.plan.release.members.contains_key(&service.name)
-    }
-
-    fn can_undo(&self) -> bool {
-        let release = &self.plan.release;
-        self.is_checked()
-            && release
-                .members
-                .keys()
-                .any(|name| release.returns(name, self.cluster))
-    }
-
-    /// Ends a deployment that has failed. Returns its outcome for the history, and its error.
-    pub(super) async fn fail(&self, abort: Abort) -> (Outcome, CliError) {
-        let all = self.plan.services.len();
-        let mut rolled_back = Vec::new();
-        let (outcome, done, undoes, message) = match &abort {
-            Abort::Other(_) => return (Outcome::Failed, abort.into_error()),
-            Abort::Step { error, done } => (Outcome::Rejected, *done, true, error.to_string()),
-            Abort::Routes { routes, cause } => {
-                routes.print(self.args.quiet);
-                (Outcome::Unhealthy, all, true, (*cause).to_owned())
-            }
-            Abort::Services { failures, done } => {
-                // A service that was broken before does not make the release a bad one.
-                let undoes = *done < all
-                    || failures
-                        .iter()
-                        .any(|(service, _)| self.is_undone_by(service));
-                (
-                    Outcome::Failed,
-                    *done,
-                    undoes,
-                    self.explain(failures, &mut rolled_back).await,
-                )
-            }
-        };
-
-        let undoes = undoes && self.can_undo();
-        if undoes && let Err(error) = self.undo().await {
-            warn(&[format!("failed to undo this deployment: {error}")]);
-            self.offer_rollback(done, &rolled_back);
+    /// Ends a release that has failed after writing `done` steps. Returns its outcome for the history, and its error.
+    pub(super) async fn fail(
+        &self,
+        causes: &[Cause],
+        undo: Option<&Undo>,
+        done: usize,
+        checker: &Checker<'_>,
+    ) -> (Outcome, CliError) {
+        let report = Report::gather(
+            self.client,
+            causes,
+            undo,
+            &self.plan.services[..done],
+            self.cluster,
+        )
+        .await;
+        if undo.is_some() {
+            // The undo may take minutes.
+            warn(&report.reasons[..1]);
         }
-        if undoes || outcome == Outcome::Failed {
+        let is_route = |cause: &Cause| matches!(cause, Cause::Route { .. });
+        let has_failed_route = causes.iter().any(is_route);
+        if has_failed_route {
+            checker.print(true).await;
+        }
+        warn(&report.details);
+
+        if let Some(undo) = undo
+            && let Err(error) = self.undo(undo, checker).await
+        {
+            warn(&[format!("failed to undo this deployment: {error}")]);
+            self.offer_rollback(done, &report.rolled_back);
+        }
+        if undo.is_some() || !has_failed_route {
             // A migration may have broken the previous version too.
-            Routes::check(self.client, self.specs(), false, &Baseline::default())
-                .await
-                .print(true);
+            checker.check_once().await;
+            checker.print(true).await;
         }
 
         self.warn_of_unpruned();
-        if !undoes {
-            self.offer_rollback(done, &rolled_back);
+        if undo.is_none() {
+            self.offer_rollback(done, &report.rolled_back);
         }
-        if self.has_failed_a_check(&abort) {
+        if !self.args.skip_checks && causes.iter().any(|cause| self.has_failed_a_check(cause)) {
             warn(&["To deploy this version without checks, add --skip-checks".to_owned()]);
         }
 
-        let outcome = if undoes && outcome == Outcome::Failed {
-            Outcome::Rejected
-        } else {
-            outcome
+        let outcome = match causes.first() {
+            _ if has_failed_route => Outcome::Unhealthy,
+            Some(Cause::Refused(_)) => Outcome::Rejected,
+            _ if undo.is_some() => Outcome::Rejected,
+            Some(_) | None => Outcome::Failed,
         };
-        (outcome, CliError::Failed(message))
+        (outcome, CliError::Failed(report.reasons.join("\n")))
     }
 
-    fn has_failed_a_check(&self, abort: &Abort) -> bool {
-        match abort {
-            _ if self.args.skip_checks => false,
-            Abort::Routes { .. } => true,
-            Abort::Services { failures, .. } => failures.iter().any(|(service, _)| {
-                let step = self.plan.step(&service.name);
-                step.is_some_and(|step| {
-                    step.action != Action::Create && step.spec.checks_readiness()
-                })
-            }),
-            Abort::Step { .. } | Abort::Other(_) => false,
-        }
+    fn has_failed_a_check(&self, cause: &Cause) -> bool {
+        let Some((name, failure)) = cause.culprit() else {
+            return matches!(cause, Cause::Route { .. });
+        };
+        let step = self.plan.step(name).filter(|_| !failure.is_fault_of_node());
+        step.is_some_and(|step| step.action != Action::Create && step.spec.checks_readiness())
     }
 
-    /// Prints diagnostics for the services that failed, and returns their reasons. Adds those that the cluster has
-    /// rolled back to `rolled_back`.
-    async fn explain<'f>(
-        &self,
-        failures: &'f [(Changed, String)],
-        rolled_back: &mut Vec<&'f str>,
-    ) -> String {
-        let mut reasons = Vec::new();
-        for (service, reason) in failures {
-            let mut explanation = failure::explain(self.client, service, self.cluster).await;
-            warn(&explanation.lines);
-            if explanation.is_rolled_back {
-                rolled_back.push(&service.name);
-            }
-
-            explanation.is_rolled_back |=
-                self.can_undo() && self.plan.release.returns(&service.name, self.cluster);
-            match failure::in_plain_words(&service.name, reason, &explanation) {
-                Some(plain) if is_for_people() => reasons.push(plain),
-                Some(_) | None => reasons.push(reason.clone()),
-            }
-        }
-        reasons.join("\n")
-    }
-
-    /// Returns the members of the release to their previous specs, and names those that stay. The rollback record
-    /// remains, so that `stack rollback` finds only those, and not the good deployment before.
-    async fn undo(&self) -> Result<(), CliError> {
-        let stack = &self.plan.stack;
-        let mut restored = self.restore_members().await;
-        for _ in 1..ATTEMPTS_MAX {
-            if matches!(
-                restored,
-                Err(Abort::Step { .. }
-                    | Abort::Other(CliError::Failed(_) | CliError::Daemon { .. }))
-            ) {
-                restored = self.restore_members().await;
-            }
+    /// Returns the services of an undo to their previous specs, and names those that stay. The rollback record remains,
+    /// so that `stack rollback` finds only those, and not the good deployment before.
+    async fn undo(&self, undo: &Undo, checker: &Checker<'_>) -> Result<(), CliError> {
+        for secret in &undo.replaced {
+            let (name, service) = (&secret.name, &secret.service);
+            warn(&[if secret.is_kept {
+                format!("{name} is not rolled back, as {service} stays on its new value")
+            } else {
+                format!(
+                    "{service} stays on the new value of {name}, but the site works with the old one, which the other services keep"
+                )
+            }]);
         }
 
-        let cluster = Cluster::read(self.client, stack).await?;
-        let mut is_complete = true;
-        for previous in Record::last(&cluster, stack).unwrap_or_default().services {
-            let name = &previous.name;
-            if let Some(member) = self.plan.release.members.get(name)
-                && let Some(reason) = member.reason_to_stay(name, &cluster)
-                && has_changed(&previous, &cluster)
-            {
-                let state = cluster.services.get(name).and_then(Service::update_state);
-                let paused = if state == Some(UpdateState::Paused) {
-                    "; while its update is paused, new tasks get the previous version"
-                } else {
-                    ""
-                };
-                warn(&[format!("{name} is not rolled back, as {reason}{paused}")]);
-                is_complete &= *member == OnFailure::RanOnce;
-            }
+        let mut end = self.run_undo(undo, checker).await?;
+        let keeps_passwords = !matches!(end, End::Undo(..));
+        if let End::Undo(_, fallback) = &end {
+            warn(&[
+                "The previous version fails with the new password, so it gets the old one back"
+                    .to_owned(),
+            ]);
+            end = self.run_undo(fallback, checker).await?;
+        } else if !undo.rebased.is_empty() {
+            self.rebase_record(undo).await?;
         }
 
-        restored.map_err(Abort::into_error)?;
-        if is_complete {
+        let cluster = self.read_cluster().await?;
+        for (name, stay) in &undo.staying {
+            let state = cluster.services.get(name).and_then(Service::update_state);
+            let paused = if state == Some(UpdateState::Paused) {
+                "; while its update is paused, new tasks get the previous version"
+            } else {
+                ""
+            };
+            warn(&[format!("{name} is not rolled back, as {stay}{paused}")]);
+        }
+
+        match end {
+            // The services have returned. The routes are reported next.
+            End::Finished(Ending::Failed(causes))
+                if causes
+                    .iter()
+                    .all(|cause| matches!(cause, Cause::Route { .. })) => {}
+            End::Finished(Ending::Failed(causes)) | End::Undo(causes, _) => {
+                let reasons = Vec::from_iter(causes.iter().map(Cause::to_string));
+                return Err(CliError::Failed(reasons.join("\n")));
+            }
+            End::Finished(outcome) => self.conclude(outcome).map(drop)?,
+            End::Interrupted => {}
+        }
+
+        // A rollback that has failed leaves the record of the deployment as it was.
+        if self.is_rollback() {
+            return Ok(());
+        }
+        let has_only_new_password = |name: &String| {
+            let previous = undo.rebased.get(name).map(ServiceSpec::as_shown);
+            keeps_passwords
+                && previous.is_some()
+                && previous == cluster.spec(name).map(ServiceSpec::as_shown)
+        };
+        let mut staying = undo.staying.iter();
+        if staying.all(|(name, stay)| *stay == Stay::RanOnce || has_only_new_password(name)) {
             return self.mark_record_finished(&cluster).await;
         }
-        warn(&[format!(
-            "To undo this deployment, run: shoal stack rollback {stack}"
-        )]);
+        self.advise_rollback();
         Ok(())
     }
 
-    async fn restore_members(&self) -> Result<(), Abort> {
-        let stack = &self.plan.stack;
-        self.lock.confirm().await?;
-        let mut cluster = Cluster::read(self.client, stack).await?;
-        let mut record = Record::last(&cluster, stack)
-            .ok_or_else(|| CliError::Failed("it has no rollback record".to_owned()))?;
-        record
-            .services
-            .retain(|previous| self.plan.release.returns(&previous.name, &cluster));
+    /// Replaces the rollback record with one whose specs have the passwords that an undo has kept.
+    async fn rebase_record(&self, undo: &Undo) -> Result<(), CliError> {
+        let (stack, cluster) = (&self.plan.stack, self.read_cluster().await?);
+        let Some(mut record) = Record::last(&cluster, stack) else {
+            return Ok(());
+        };
 
-        let plan = rollback::make_plan(self.client, stack, record, &mut cluster).await?;
-        cluster.kept_logins = cluster.services.keys().cloned().collect();
+        for previous in &mut record.services {
+            if let Some(spec) = undo.rebased.get(&previous.name) {
+                previous.spec = Some(spec.clone());
+            }
+        }
+        if let Some(config) = record.to_config(&cluster, stack) {
+            self.create_file(Kind::Config, &config).await?;
+            self.remove_records(&cluster).await?;
+        }
+        Ok(())
+    }
+
+    /// Plans and runs the release that gives the returning services their specs.
+    async fn run_undo(&self, undo: &Undo, checker: &Checker<'_>) -> Result<End, CliError> {
+        let stack = &self.plan.stack;
+        let previous = undo.returning.iter().map(|(name, spec)| Previous {
+            name: name.clone(),
+            spec: spec.clone(),
+            runs_once: false,
+        });
+        let record = Record {
+            services: previous.collect(),
+        };
+
+        let (plan, cluster) = through_outage(OUTAGE_MAX, async || {
+            let mut cluster = Cluster::read(self.client, stack).await?;
+            let plan =
+                rollback::make_plan(self.client, stack, record.clone(), &mut cluster).await?;
+            cluster.kept_logins = cluster.services.keys().cloned().collect();
+            Ok((plan, cluster))
+        })
+        .await?;
+
         // The previous version has passed its checks before.
         let args = ApplyArgs {
             quiet: true,
@@ -208,23 +217,49 @@ impl Executor<'_> {
             warn(&plan.warnings);
         }
 
-        let watchdog = Watchdog::new(self.args.limit(), names.len());
-        let written = executor.write_services(&NewIds::new(), &watchdog).await?;
-        executor.remove(&plan.pruned).await?;
-        let baseline = Baseline::default();
-        self.while_waiting(executor.wait_for_services(&written, &baseline, &watchdog))
-            .await?
-            .map(drop)
+        let planned = executor.release_plan();
+        let release = shoal_release::Plan {
+            sent_files: planned.sent_files,
+            is_detached: planned.is_detached,
+            timeout: planned.timeout,
+            ..undo.plan(planned.steps)
+        };
+
+        let mut driver = Driver::new(&executor, checker, release);
+        let end = driver.write(&NewIds::new()).await?;
+        if driver.steps_written() == plan.services.len() {
+            executor.remove(&plan.pruned).await?;
+        }
+        match end {
+            Some(end) => Ok(end),
+            None => driver.watch().await,
+        }
+    }
+
+    async fn read_cluster(&self) -> Result<Cluster, CliError> {
+        through_outage(OUTAGE_MAX, async || {
+            Cluster::read(self.client, &self.plan.stack).await
+        })
+        .await
     }
 
     /// Suggests the command that undoes the first `done` steps, unless it would find nothing to undo.
-    fn offer_rollback(&self, done: usize, rolled_back: &[&str]) {
+    fn offer_rollback(&self, done: usize, rolled_back: &[String]) {
         let has_changes = self.plan.services[..done].iter().any(|step| {
             // A rollback does not restore the old spec of a one-shot service, as that would run it again.
             let runs_once = step.is_one_shot && step.action != Action::Create;
-            step.action != Action::Keep && !runs_once && !rolled_back.contains(&&*step.spec.name)
+            step.action != Action::Keep && !runs_once && !rolled_back.contains(&step.spec.name)
         });
-        if has_changes && matches!(self.plan.record, RecordChange::Replace(Some(_))) {
+        if has_changes {
+            self.advise_rollback();
+        }
+    }
+
+    /// Without members, the stack has no version that has served.
+    fn advise_rollback(&self) {
+        if matches!(self.plan.record, RecordChange::Replace(Some(_)))
+            && !self.plan.release.members.is_empty()
+        {
             let stack = &self.plan.stack;
             warn(&[format!(
                 "To undo this deployment, run: shoal stack rollback {stack}"
@@ -236,12 +271,5 @@ impl Executor<'_> {
         for service in &self.plan.pruned {
             warn(&[format!("{} is not removed yet", service.name)]);
         }
-    }
-}
-
-fn has_changed(previous: &Previous, cluster: &Cluster) -> bool {
-    match (&previous.spec, cluster.spec(&previous.name)) {
-        (Some(old), Some(new)) => !old.has_same_tasks(new) || !diff::changes(old, new).is_empty(),
-        (old, new) => old.is_some() || new.is_some(),
     }
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use shoal_compose::{Stack, StackService};
 use shoal_protocol::docker_api::{Network, Service};
+use shoal_protocol::labels::table::{IMPLIED_PARALLELISM, MIGRATION};
 use shoal_protocol::object::network::NetworkRequest;
 use shoal_protocol::spec::ServiceSpec;
 use shoal_protocol::spec::node_loss::{ON_NODE_LOSS, WAIT};
@@ -15,13 +16,13 @@ use super::diff::Change;
 use super::error::PlanError;
 use super::{
     Action, Plan, RecordChange, Removal, ServiceStep, checks, diff, exposed_secrets, guard,
-    handover, old_migrations, routes, versions, volumes,
+    handover, migrations, old_migrations, release, routes, versions, volumes,
 };
 use crate::commands::service::split_volume_warnings;
 use crate::commands::stack::belongs;
 use crate::commands::stack::binds::Translation;
 use crate::commands::stack::cluster::Cluster;
-use crate::commands::stack::release::{OnFailure, Release};
+use crate::commands::stack::release::Release;
 use crate::commands::stack::renames::{self, Renames};
 use crate::commands::stack::rollback_record::{Previous, Record, before_removal, last_good_spec};
 use crate::commands::stack::selection::Selection;
@@ -82,16 +83,18 @@ pub(crate) fn plan(
         service.spec.set_replaced(replaced);
         check_spec(&service.spec, cluster, &mut plan)?;
 
+        migrations::label(&mut service, cluster);
         let has_opted_in = service.spec.is_guarded();
         if guard::apply(&mut service, &sites, cluster, &mut plan) {
             inherited.push(service.spec.name.clone());
         }
         let step = ServiceStep {
-            on_failure: OnFailure::of(&service, has_opted_in),
+            on_failure: release::on_failure(&service, has_opted_in),
             ..service_step(service, cluster)
         };
         changed.extend(plan_service(step, renames, options, cluster, &mut plan));
     }
+    migrations::rerun(&mut plan, cluster);
     guard::offer(&inherited, cluster, &mut plan);
     options.selection.drop_objects_of_others(&mut plan);
 
@@ -137,7 +140,7 @@ fn plan_service(
     plan: &mut Plan,
 ) -> Option<Previous> {
     let running = cluster.services.get(&step.spec.name);
-    guard::postpone_pace(&mut step);
+    postpone_new_labels(&mut step);
 
     if let Some(running) = running
         && !options.runs_old_migrations
@@ -171,6 +174,19 @@ fn plan_service(
     }
     plan.services.push(step);
     previous
+}
+
+/// Keeps the labels that later versions of shoal add from being the only reason to update a service.
+fn postpone_new_labels(step: &mut ServiceStep) {
+    let is_new = |path: &str| {
+        [IMPLIED_PARALLELISM.name, MIGRATION.name]
+            .iter()
+            .any(|label| path.ends_with(label))
+    };
+    step.changes.retain(|change| !matches!(change, Change::Field { path, old, .. } if is_new(path) && old.is_null()));
+    if step.action == Action::Update && step.changes.is_empty() {
+        step.action = Action::Keep;
+    }
 }
 
 /// Prunes or keeps the `departed` services, and orders each service that gives up ports or data before the one that
@@ -362,12 +378,22 @@ fn plan_rerun(step: &mut ServiceStep, running: &Service, cluster: &Cluster) {
     let has_failed = cluster.final_states(running).into_iter().any(|state| {
         state == TaskState::Failed || step.is_one_shot && state != TaskState::Complete
     });
+    // A migration keeps its task on a lost node, so that only a deployment starts it again.
+    let is_lost = step.is_one_shot
+        && cluster.states.get(&step.spec.name).is_some_and(|state| {
+            state
+                .tasks
+                .iter()
+                .any(|task| task.is_wanted() && task.state == TaskState::Orphaned)
+        });
     let is_paused = matches!(
         running.update_state(),
         Some(UpdateState::Paused | UpdateState::RollbackPaused)
     );
     let reason = if has_failed {
         "it runs again, as it failed last time"
+    } else if is_lost {
+        "it runs again, as its node was lost"
     } else if is_paused {
         "its paused update is tried again"
     } else {

@@ -50,13 +50,7 @@ pub(crate) fn changes(old: &ServiceSpec, new: &ServiceSpec) -> Vec<Change> {
     changes
 }
 
-/// Returns true if two specs run the same program with the same variables and files. Scaling, moving or restarting a
-/// service changes none of these.
-pub(crate) fn is_same_version(one: &ServiceSpec, other: &ServiceSpec) -> bool {
-    version_of(&one.task_template.container_spec) == version_of(&other.task_template.container_spec)
-}
-
-/// Returns a hash of what [`is_same_version`] compares.
+/// Returns a hash of what [`shoal_release::is_same_version`] compares.
 pub(crate) fn version_of(container: &ContainerSpec) -> String {
     let program = (&container.image, &container.command, &container.args);
     short_hash(&json!([program, variables(container), file_names(container)]).to_string())

@@ -16,7 +16,6 @@ use shoal_protocol::spec::{FailureAction, ServiceSpec, UpdateConfig, UpdateOrder
 use super::diff::Change;
 use super::{Action, Plan, ServiceStep};
 use crate::commands::stack::cluster::Cluster;
-use crate::commands::stack::outcome;
 
 /// For each service with a route, the services that it depends on, directly or not.
 pub(super) type Sites = BTreeMap<String, BTreeSet<String>>;
@@ -115,16 +114,6 @@ fn note_on_data(spec: &ServiceSpec) -> Option<String> {
     ))
 }
 
-/// Keeps the default pace, which is new in 0.6, from being the only reason to update a service.
-pub(super) fn postpone_pace(step: &mut ServiceStep) {
-    step.changes.retain(|change| {
-        !matches!(change, Change::Field { path, old, .. } if path.ends_with(IMPLIED_PARALLELISM) && old.is_null())
-    });
-    if step.action == Action::Update && step.changes.is_empty() {
-        step.action = Action::Keep;
-    }
-}
-
 /// Sets what a guarded update needs, where the file is silent: the new task starts first, and a failure is rolled back.
 fn fill_defaults(service: &mut StackService, is_guard_explicit: bool) {
     let spec = &mut service.spec;
@@ -162,7 +151,7 @@ pub(super) fn try_new_ports(step: &mut ServiceStep, running: &Service, cluster: 
         .has_same_tasks(&running.spec.as_shown());
     let is_guarded = step.spec.is_guarded() && running.spec.is_guarded();
 
-    if is_guarded && has_new_ports && has_same_tasks && outcome::is_steady(running, cluster) {
+    if is_guarded && has_new_ports && has_same_tasks && cluster.is_steady(&running.spec.name) {
         step.spec.task_template.force_update =
             running.spec.task_template.force_update.wrapping_add(1);
         step.changes.push(Change::Other(

@@ -70,19 +70,22 @@ pub(super) fn hold_back(
     ));
     step.spec.clone_from(&running.spec);
     step.action = Action::Keep;
+    step.is_outdated = true;
     step.changes.clear();
     true
 }
 
 /// Returns the first revision with the `planned` migration if that is older than the `running` one, that is, if it
-/// appears first in `earlier`. Variables are only compared if the two have the same program.
+/// appears first in `earlier`. Variables are only compared if the two have the same image and files, as nothing else
+/// then tells the project's versions apart.
 fn older_revision(
     planned: &ServiceSpec,
     running: &ServiceSpec,
     earlier: &[(u64, &ServiceSpec)],
     sent: &BTreeSet<&str>,
 ) -> Option<u64> {
-    let by_variables = Program::of(planned, sent) == Program::of(running, sent);
+    let [new, current] = [planned, running].map(|spec| Program::of(spec, sent));
+    let by_variables = (new.image, new.files) == (current.image, current.files);
     for (number, spec) in earlier {
         if is_same(spec, running, by_variables, sent) {
             return None;
@@ -151,6 +154,17 @@ mod tests {
         fixture.release(&file(1, "a"), "");
         fixture.options.runs_old_migrations = false;
         assert!(runs(&mut fixture, &file(2, "a")), "forward again");
+    }
+
+    #[test]
+    fn an_earlier_command_is_old_only_with_its_variables() {
+        let mut fixture = completed();
+        let seeding = file(1, "b").replace("environment", "command: seed, environment");
+        fixture.release(&file(1, "a"), "");
+        fixture.release(&seeding, "");
+
+        assert!(!runs(&mut fixture, &file(1, "a")));
+        assert!(runs(&mut fixture, &file(1, "c")));
     }
 
     #[test]

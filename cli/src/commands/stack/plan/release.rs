@@ -4,36 +4,35 @@ use shoal_compose::StackService;
 use shoal_protocol::spec::image_volumes::DATA_OF;
 use shoal_protocol::spec::schedule::Schedule;
 use shoal_protocol::spec::{FailureAction, ServiceSpec};
+use shoal_release::{Member, OnFailure};
 
 use super::guard::{Sites, has_routes};
-use super::{Plan, ServiceStep};
+use super::{Action, Plan, ServiceStep};
 use crate::commands::stack::cluster::Cluster;
 use crate::commands::stack::history_record;
-use crate::commands::stack::release::{OnFailure, Release};
+use crate::commands::stack::release::Release;
 use crate::commands::stack::rollback_record::{Previous, Record};
 
-impl OnFailure {
-    /// Decides for a service whose defaults are filled in. `has_opted_in` is true if its file asks for a guard.
-    pub(super) fn of(service: &StackService, has_opted_in: bool) -> Self {
-        let spec = &service.spec;
-        if service.explicit.failure_action || has_opted_in {
-            match spec.update_policy().failure_action {
-                FailureAction::Rollback => Self::Return,
-                FailureAction::Pause | FailureAction::Continue => Self::Configured,
-            }
-        } else if spec.checks_readiness() || is_scheduled(spec) {
-            Self::by_data(spec)
-        } else {
-            Self::Configured
-        }
+/// Decides what a failure does to a service whose defaults are filled in. `has_opted_in` is true if its file asks for a
+/// guard.
+pub(super) fn on_failure(service: &StackService, has_opted_in: bool) -> OnFailure {
+    let spec = &service.spec;
+    if !service.explicit.failure_action && !has_opted_in {
+        return by_default(spec);
     }
+    match spec.update_policy().failure_action {
+        FailureAction::Rollback => OnFailure::Return,
+        FailureAction::Pause | FailureAction::Continue => OnFailure::Configured,
+    }
+}
 
-    fn by_data(spec: &ServiceSpec) -> Self {
-        if spec.suits_default_guard() && !spec.labels.contains_key(DATA_OF) {
-            Self::ReturnIfStateless
-        } else {
-            Self::Stateful
-        }
+fn by_default(spec: &ServiceSpec) -> OnFailure {
+    if !spec.checks_readiness() && !is_scheduled(spec) {
+        OnFailure::Configured
+    } else if spec.suits_default_guard() && !spec.labels.contains_key(DATA_OF) {
+        OnFailure::ReturnIfStateless
+    } else {
+        OnFailure::Stateful
     }
 }
 
@@ -51,10 +50,14 @@ impl Release {
                 (Some(step), None) if is_scheduled(&step.spec) => step.on_failure,
                 _ if previous.runs_once => OnFailure::RanOnce,
                 (Some(step), _) => step.on_failure,
-                (None, Some(spec)) if spec.checks_readiness() => OnFailure::by_data(spec),
+                (None, Some(spec)) if spec.checks_readiness() => by_default(spec),
                 (None, _) => OnFailure::Configured,
             };
-            release.members.insert(previous.name.clone(), on_failure);
+            release.members.push(Member {
+                name: previous.name.clone(),
+                previous: previous.spec.clone(),
+                on_failure,
+            });
 
             let Some(step) = step.filter(|step| is_checked_version(step, previous, cluster)) else {
                 continue;
@@ -65,7 +68,7 @@ impl Release {
                 let fronts = sites
                     .iter()
                     .filter(|(_, needed)| needed.contains(&previous.name));
-                release.fronts.extend(fronts.map(|(site, _)| site.clone()));
+                release.sites.extend(fronts.map(|(site, _)| site.clone()));
             }
         }
 
@@ -75,17 +78,45 @@ impl Release {
         release
     }
 
+    /// Finds the members of a rollback. One that hands data, ports or routes back has none, and so is not undone.
+    ///
+    /// A stateful service returns too: the version that it returns to has last served on its data.
+    pub(crate) fn of_rollback(plan: &Plan, cluster: &Cluster) -> Self {
+        let mut release = Self::default();
+        if plan.services.iter().any(ServiceStep::is_handover) {
+            return release;
+        }
+
+        for step in plan
+            .services
+            .iter()
+            .filter(|step| step.action != Action::Keep)
+        {
+            release.members.push(Member {
+                name: step.spec.name.clone(),
+                previous: cluster.spec(&step.spec.name).cloned(),
+                on_failure: match by_default(&step.spec) {
+                    OnFailure::ReturnIfStateless | OnFailure::Stateful => OnFailure::Return,
+                    other => other,
+                },
+            });
+        }
+        release
+    }
+
     /// Lets all services of a handover stay if one of them does.
     fn link(&mut self, step: &ServiceStep, cluster: &Cluster) {
         let names = step.partners().into_iter().chain([step.spec.name.as_str()]);
         let (returning, staying): (Vec<&str>, Vec<&str>) =
             names.partition(|name| self.returns(name, cluster));
-        if !staying.is_empty() {
-            self.members.extend(
-                returning
-                    .into_iter()
-                    .map(|name| (name.to_owned(), OnFailure::Linked)),
-            );
+        if staying.is_empty() {
+            return;
+        }
+
+        for member in &mut self.members {
+            if returning.contains(&member.name.as_str()) {
+                member.on_failure = OnFailure::Linked;
+            }
         }
     }
 }
@@ -158,13 +189,14 @@ services:
         let release = fixture.plan(&shop("b", 1)).unwrap().release;
         let returning = release
             .members
-            .keys()
+            .iter()
+            .map(|member| &member.name)
             .filter(|name| release.returns(name, &fixture.cluster));
         assert_eq!(
             Vec::from_iter(returning),
             ["s_api", "s_app", "s_uploads", "s_worker"]
         );
-        assert_eq!(Vec::from_iter(release.fronts), ["s_proxy"]);
+        assert_eq!(Vec::from_iter(release.sites), ["s_proxy"]);
     }
 
     #[test]
@@ -186,7 +218,7 @@ services:
                 .plan(&shop("a", 5))
                 .unwrap()
                 .release
-                .fronts
+                .sites
                 .is_empty()
         );
     }

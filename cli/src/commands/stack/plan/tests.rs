@@ -300,7 +300,7 @@ fn only_another_program_or_setting_overtakes_a_deployment() {
         ("image: i, command: other", false),
         ("image: i, environment: [V=2]", false),
     ] {
-        let is_same = super::diff::is_same_version(&spec("image: i"), &spec(keys));
+        let is_same = shoal_release::is_same_version(&spec("image: i"), &spec(keys));
         assert_eq!(is_same, want, "{keys}");
     }
 }

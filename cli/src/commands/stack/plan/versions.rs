@@ -231,7 +231,7 @@ pub(super) fn resolve(spec: &mut ServiceSpec, chosen: &Chosen, cluster: &Cluster
 }
 
 /// Returns the names of the stored and the `planned` files that replace bind mounts.
-pub(super) fn sent_names<'a>(
+pub(crate) fn sent_names<'a>(
     cluster: &'a Cluster,
     planned: &'a [(Kind, FileBody)],
 ) -> BTreeSet<&'a str> {

@@ -1,0 +1,124 @@
+//! Makes a migration a step of the release: it is marked for the cluster, and runs before each new version that waits
+//! for it.
+
+use shoal_compose::{Condition, StackService};
+use shoal_protocol::labels::table::MIGRATION;
+use shoal_protocol::spec::schedule::Schedule;
+
+use super::diff::Change;
+use super::{Action, Plan, ServiceStep};
+use crate::commands::stack::cluster::Cluster;
+use crate::commands::stack::history_record;
+
+/// Marks a service that another one waits for to complete, unless the daemon would not know the label.
+pub(super) fn label(service: &mut StackService, cluster: &Cluster) {
+    let has_label = cluster
+        .spec(&service.spec.name)
+        .is_some_and(|spec| spec.is_migration());
+    let is_scheduled = matches!(Schedule::of(&service.spec), Ok(Some(_)));
+    if service.is_one_shot && !is_scheduled && (has_label || !cluster.is_daemon_older) {
+        service
+            .spec
+            .labels
+            .insert(MIGRATION.name.to_owned(), "true".to_owned());
+    }
+}
+
+/// Runs the unchanged migrations again whose dependants get new tasks. The data may have changed since, as by a restore.
+/// The command that finishes an interrupted one does not repeat a migration that has just run.
+pub(super) fn rerun(plan: &mut Plan, cluster: &Cluster) {
+    // Services are listed after their dependencies, so one reverse pass finds a chain of migrations.
+    for position in (0..plan.services.len()).rev() {
+        let (earlier, later) = plan.services.split_at_mut(position + 1);
+        let step = &mut earlier[position];
+        if !step.is_one_shot
+            || step.is_outdated
+            || step.spec.mode.is_job()
+            || has_new_tasks(step, cluster)
+            || history_record::was_interrupted_after(cluster, &plan.stack, &step.spec.name)
+        {
+            continue;
+        }
+
+        let dependant = later
+            .iter()
+            .find(|other| waits_for(other, &step.spec.name) && has_new_tasks(other, cluster));
+        if let Some(dependant) = dependant {
+            let counter = &mut step.spec.task_template.force_update;
+            *counter = counter.wrapping_add(1);
+            step.action = Action::Update;
+            step.changes.push(Change::Other(format!(
+                "it runs again, as {} changes",
+                dependant.spec.name
+            )));
+        }
+    }
+}
+
+fn waits_for(step: &ServiceStep, name: &str) -> bool {
+    let mut dependencies = step.after.iter();
+    dependencies.any(|dependency| {
+        dependency.service == name && dependency.condition == Condition::Completed
+    })
+}
+
+/// Returns true if a step gives a service other tasks. Scaling does not, nor does the run of an unchanged job.
+fn has_new_tasks(step: &ServiceStep, cluster: &Cluster) -> bool {
+    let name = &step.spec.name;
+    let is_same = cluster
+        .spec(name)
+        .is_some_and(|running| step.spec.as_shown().has_same_tasks(&running.as_shown()));
+    step.action != Action::Keep && (!is_same || cluster.new_images.contains(name))
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::commands::stack::testing::Fixture;
+
+    fn file(web: &str) -> String {
+        format!(
+            "services:
+  schema: {{image: m}}
+  seed: {{image: m, depends_on: {{schema: {{condition: service_completed_successfully}}}}}}
+  web: {{{web}, depends_on: {{seed: {{condition: service_completed_successfully}}}}}}"
+        )
+    }
+
+    #[test]
+    fn migrations_run_again_only_before_a_new_version() {
+        for (web, want) in [
+            ("image: a", &[][..]),
+            ("image: a, scale: 3", &["s_web"]),
+            ("image: b", &["s_schema", "s_seed", "s_web"]),
+        ] {
+            let mut fixture = Fixture::upgraded();
+            fixture.deploy(&file("image: a"));
+
+            let plan = fixture.plan(&file(web)).unwrap();
+            assert_eq!(plan.written(plan.services.len()), want, "{web}");
+        }
+    }
+
+    #[test]
+    fn the_command_after_an_interruption_does_not_repeat_a_migration() {
+        let mut fixture = Fixture::upgraded();
+        fixture.deploy(&file("image: a"));
+        fixture.interrupt(&file("image: b"), 2);
+
+        let plan = fixture.plan(&file("image: b")).unwrap();
+        assert_eq!(plan.written(plan.services.len()), ["s_web"]);
+    }
+
+    #[test]
+    fn an_existing_migration_gets_its_label_with_its_next_run() {
+        let mut fixture = Fixture::upgraded();
+        fixture.cluster.is_daemon_older = true;
+        fixture.deploy(&file("image: a"));
+        assert!(!fixture.cluster.spec("s_seed").unwrap().is_migration());
+
+        fixture.cluster.is_daemon_older = false;
+        assert_eq!(fixture.deploy(&file("image: a")), [""; 0]);
+        fixture.deploy(&file("image: b"));
+        assert!(fixture.cluster.spec("s_seed").unwrap().is_migration());
+    }
+}

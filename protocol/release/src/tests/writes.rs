@@ -1,0 +1,71 @@
+use super::*;
+
+/// Returns a release, and its first write.
+fn writing() -> (World, ServiceWrite) {
+    let mut world = World::new(&[server("app", "1")]);
+    world.change(server("app", "2"));
+    let Action::Write(write) = world.step() else {
+        panic!("nothing is written");
+    };
+    (world, write)
+}
+
+#[test]
+fn scaling_is_no_conflict_and_is_kept() {
+    let (mut world, _) = writing();
+    world.scale("app", 5);
+    world.response = Some(Response::Conflict);
+    world.run(2);
+
+    assert_eq!(world.written, ["app"]);
+    assert_eq!(world.service("app").spec.tasks_at_once(), Some(5));
+}
+
+#[test]
+fn another_version_overtakes_a_release_before_and_after_its_write() {
+    for is_written in [false, true] {
+        let (mut world, write) = writing();
+        world.response = Some(Response::Conflict);
+        if is_written {
+            world.write(&write);
+        }
+
+        let service = world.service("app");
+        service.index += 1;
+        service.spec = server("app", "3");
+        assert_eq!(
+            world.run(2),
+            Action::Finish(Outcome::Overtaken("app".to_owned()))
+        );
+    }
+}
+
+#[test]
+fn a_write_in_doubt_happens_once() {
+    for has_happened in [false, true] {
+        let (mut world, write) = writing();
+        if has_happened {
+            world.write(&write);
+        }
+        world.response = Some(Response::InDoubt);
+        world.run(5);
+
+        assert_eq!(world.written, ["app"]);
+        world.complete("app");
+        world.succeeds();
+    }
+}
+
+#[test]
+fn a_node_that_has_not_received_the_write_shows_no_success() {
+    let (mut world, _) = writing();
+    world.response = Some(Response::Done);
+    assert_eq!(world.run(60), Action::Wait(Wait::Service("app".to_owned())));
+}
+
+#[test]
+fn a_refused_write_fails_the_release() {
+    let (mut world, _) = writing();
+    world.response = Some(Response::Refused("no".to_owned()));
+    assert_eq!(world.fails_after(0), Cause::Refused("no".to_owned()));
+}

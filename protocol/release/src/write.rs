@@ -1,0 +1,115 @@
+//! The write of one step, against the service as it is now and not as it was planned.
+//!
+//! Each write names the index that was last observed, so of two attempts at most one succeeds.
+
+use shoal_protocol::docker_api::ServiceState;
+use shoal_protocol::spec::ServiceSpec;
+use shoal_protocol::value::UpdateState;
+
+use crate::failure::Cause;
+use crate::plan::{Change, Intent, Step};
+use crate::version::{is_same_version, replicas};
+
+/// A write that the driver has to make.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ServiceWrite {
+    /// The position of its step in the plan.
+    pub step: usize,
+    /// How to write it. This differs from the plan's if the service's previous spec is no longer the planned one.
+    pub change: Change,
+    /// The index that the service must still have; `None` for a new service.
+    pub index: Option<u64>,
+    /// The number of replicas to write instead of the planned one, because the service was scaled meanwhile.
+    pub replicas: Option<u64>,
+    /// The failures of optional dependencies, despite which it is written.
+    pub ignored: Vec<Cause>,
+    /// True if the service has the new spec already, as after a handover, so that its index may stay.
+    pub(crate) is_visible: bool,
+}
+
+impl ServiceWrite {
+    /// Returns the write for the step at `position`, whose service is observed in this state.
+    pub(crate) fn new(position: usize, step: &Step, service: Option<&ServiceState>) -> Self {
+        let mut write = Self {
+            step: position,
+            change: step.change,
+            index: None,
+            replicas: None,
+            ignored: Vec::new(),
+            is_visible: !step.change.has_new_spec(),
+        };
+        let (Some((planned, before)), Some(service)) = (&step.before, service) else {
+            return write;
+        };
+
+        write.index = Some(service.index);
+        write.is_visible |= service.index != *planned && is_applied(&step.spec, service);
+        write.replicas = replicas(&service.spec).filter(|now| Some(*now) != replicas(before));
+        if write.change == Change::Rollback && service.index != *planned {
+            write.change = if write.is_visible {
+                Change::Keep
+            } else {
+                Change::Update
+            };
+        }
+        write
+    }
+
+    /// Gives the spec to write the replicas that a user has chosen since the plan was made.
+    pub fn keep_replicas(&self, spec: &mut ServiceSpec) {
+        if let (Some(replicated), Some(_)) = (&mut spec.mode.replicated, self.replicas) {
+            replicated.replicas = self.replicas;
+        }
+    }
+
+    /// Returns what the write asks of a service in this state.
+    pub(crate) fn intent(&self, service: Option<&ServiceState>) -> Intent {
+        let is_updating =
+            service.is_some_and(|service| service.update == Some(UpdateState::Updating));
+        match self.change {
+            Change::Create | Change::Update => Intent::Update,
+            // The release continues an update that an earlier one has written.
+            Change::Keep | Change::Refresh if is_updating => Intent::Update,
+            Change::Keep | Change::Refresh => Intent::Unchanged,
+            Change::Rollback => Intent::Rollback,
+        }
+    }
+
+    /// Returns true if a service shows that this write has happened, although its response was lost.
+    pub(crate) fn has_happened(&self, step: &Step, service: &ServiceState) -> bool {
+        // The cluster may have rolled it back already.
+        Some(service.index) > self.index
+            && (is_applied(&step.spec, service) || is_rolled_back(service))
+    }
+}
+
+/// Returns true if somebody else has given the service of a step another version than the plan expects, or has removed it
+/// before its write. Scaling is no such change, and neither is the cluster's own rollback.
+pub(crate) fn is_overtaken(step: &Step, is_written: bool, service: Option<&ServiceState>) -> bool {
+    let Some(service) = service else {
+        return step.before.is_some() && !(is_written && step.change.has_new_spec());
+    };
+
+    let is_as_before = step.before.as_ref().is_some_and(|(index, before)| {
+        *index == service.index || !is_written && is_same_version(before, &service.spec)
+    });
+    !is_as_before && !is_same_version(&step.spec, &service.spec) && !is_rolled_back(service)
+}
+
+fn is_applied(planned: &ServiceSpec, service: &ServiceState) -> bool {
+    let spec = &service.spec;
+    is_same_version(planned, spec)
+        && planned.labels == spec.labels
+        && planned.task_template.force_update == spec.task_template.force_update
+}
+
+fn is_rolled_back(service: &ServiceState) -> bool {
+    matches!(
+        service.update,
+        Some(
+            UpdateState::RollbackStarted
+                | UpdateState::RollbackPaused
+                | UpdateState::RollbackCompleted
+        )
+    )
+}

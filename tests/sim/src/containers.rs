@@ -15,7 +15,7 @@ use shoal_control::task::{
 use shoal_protocol::spec::image_volumes::Owner;
 use shoal_protocol::{ObjectId, TaskId, Time, WallTime};
 
-use crate::program::SLOW_START;
+use crate::program::{SLOW_START, SLOW_STOP};
 use crate::{HostEvent, Program, Sim};
 
 /// Upper bound on the time that a container takes to exit after its stop signal.
@@ -29,6 +29,9 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The `VOLUME` of [`Program::WithImageVolume`].
 const IMAGE_VOLUME_TARGET: &str = "/data";
+
+/// The address of each container on its own machine. Nodes do not scan the ports of one with a loopback address.
+const ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(172, 17, 0, 2));
 
 /// The exit codes after SIGKILL and SIGTERM.
 const KILLED: i32 = 137;
@@ -118,7 +121,7 @@ impl Container {
         Running {
             container_id: self.plan.task.to_string(),
             pid: 1,
-            address: Some(IpAddr::V4(Ipv4Addr::LOCALHOST)),
+            address: Some(ADDRESS),
             started: self.started,
             health: self.plan.spec.healthcheck.is_some().then_some(health),
             keeps_data: self.named_volume().is_some(),
@@ -164,6 +167,9 @@ impl Sim {
 
     /// Performs a driver call at once. Its report arrives a little later.
     pub(crate) fn drive(&mut self, index: usize, task: TaskId, call: DriverCall) {
+        if let DriverCall::Check { plan, .. } | DriverCall::Prepare(plan) = &call {
+            self.note_provisional(index, plan);
+        }
         if let Some(backlog) = self.disks.backlog(index) {
             return backlog.calls.push((self.hosts[index].life, task, call));
         }
@@ -177,7 +183,13 @@ impl Sim {
             DriverCall::Prepare(plan) => self.create_container(index, plan),
             DriverCall::Start(_) => self.start_container(index, task, delay),
             DriverCall::Stop { .. } => {
-                let grace = Duration::from_millis(self.random.random_range(0..STOP_MS_MAX));
+                let container = self.hosts[index].containers.get(&task);
+                let grace = match container.filter(|container| container.is_running()) {
+                    Some(container) if container.program() == Program::Worker => SLOW_STOP,
+                    Some(_) | None => {
+                        Duration::from_millis(self.random.random_range(0..STOP_MS_MAX))
+                    }
+                };
                 self.queue_exit(grace, index, task, TERMINATED);
                 delay += grace;
                 DriverReport::Stopped

@@ -55,8 +55,20 @@ pub enum Situation {
     CanaryFailed,
     ReleaseCompleted,
     SlowReleaseCompleted,
-    ReleaseRolledBack,
-    ReleasePaused,
+    RollbackCompleted,
+    PasswordRotated,
+    ScaledDuringRelease,
+    /// A release failed by the check of a route.
+    RouteFailed,
+    MigrationLost,
+    /// A fault failed a release of working versions.
+    GoodReleaseFailed,
+    ReleaseUndone,
+    RollbackUndone,
+    /// An undo gave the previous backend the database's new password.
+    NewPasswordKept,
+    /// That did not work, and the undo was undone.
+    OldPasswordRestored,
     ReleaseWithFault,
     ReleaseWithoutFault,
 

@@ -53,6 +53,7 @@ mod storm;
 pub mod upgrades;
 
 pub use bottleneck::Bottleneck;
+pub use combined::Bug;
 pub use convergence::Wanted;
 pub use coverage::{Coverage, Situation};
 pub use program::Program;
@@ -78,6 +79,8 @@ pub struct Options {
     pub managers: usize,
     /// Safety rules to switch off, for tests that check whether the simulator notices.
     pub faults: Faults,
+    /// A bug to plant in the releases of the combined scenario, for the same purpose.
+    pub bug: Option<Bug>,
     /// Percentage of messages that are lost.
     pub loss_percent: u8,
     /// Upper bound on the one-way delay of a message.
@@ -98,6 +101,7 @@ impl Options {
             nodes,
             managers: 3,
             faults: Faults::default(),
+            bug: None,
             loss_percent: 0,
             delay_max: Duration::from_millis(20),
             level: Level::CURRENT,

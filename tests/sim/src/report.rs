@@ -43,10 +43,16 @@ pub enum Invariant {
     NamesAreUnique,
 
     // Releases.
-    /// Without a fault, a working version is neither rolled back nor paused.
+    /// Without a fault, a release of working versions succeeds.
     GoodReleaseSucceeds,
     BadReleaseFails,
     ReportedVersionRuns,
+    /// Without a fault, a failure names a service that is bad, and its undo ends.
+    ReportedCauseIsTrue,
+    /// Without a fault, requests fail for no longer than the manual says.
+    VisitorsAreServed,
+    DependenciesComeFirst,
+    MigrationRunsOnce,
 
     // Data.
     FailoverIsReported,

@@ -5,6 +5,7 @@ use std::net::Ipv4Addr;
 
 use shoal_control::membership::view::Health;
 use shoal_control::state::store::Store;
+use shoal_control::task::ContainerPlan;
 use shoal_protocol::lease::LeaseId;
 use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::UpdateOrder;
@@ -235,6 +236,18 @@ impl Sim {
                         .add(Invariant::OneTaskPerAddress, self.now, detail);
                 }
             }
+        }
+    }
+
+    /// Remembers a provisional task from the first call for it, as a holder may adopt it before it starts.
+    pub(crate) fn note_provisional(&mut self, index: usize, plan: &ContainerPlan) {
+        let control = self.hosts[index].control();
+        if control.is_some_and(|control| {
+            control
+                .store()
+                .is_provisional(plan.service, plan.slot, plan.task)
+        }) {
+            self.history.provisional.insert(plan.task);
         }
     }
 

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use clap::Parser;
 use shoal_control::membership::topology::MESH_LIMIT_DEFAULT;
-use shoal_sim::{Coverage, Invariant, Options, Scenario, Violation, trace};
+use shoal_sim::{Bug, Coverage, Invariant, Options, Scenario, Violation, trace};
 
 /// Upper bound on the seeds that are printed for each kind of violation.
 const SEEDS_NAMED_MAX: usize = 12;
@@ -40,6 +40,9 @@ struct Args {
     /// Duration of the faults in simulated seconds
     #[arg(long, default_value_t = 40)]
     storm: u64,
+    /// A bug to plant in the releases of the combined scenario
+    #[arg(long, value_enum)]
+    bug: Option<Bug>,
     /// Print what happens and what the nodes log: `info` for the faults and the responses, `debug` for each decision
     #[arg(long, value_name = "LEVEL")]
     log: Option<String>,
@@ -56,6 +59,7 @@ impl Args {
         let part = (seed % 100) as f64 / 99.0;
         Options {
             nodes: (1.0 / ((1.0 - part) / least + part / most)).round() as usize,
+            bug: self.bug,
             mesh_limit: self.mesh_limit,
             fault_period: Duration::from_secs(self.storm),
             ..defaults

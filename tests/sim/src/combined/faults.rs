@@ -14,14 +14,14 @@ use crate::{Sim, Situation, trace};
 /// Seconds that a fault may last.
 const DURATIONS: [u64; 6] = [1, 3, 10, 40, 70, 150];
 
+/// Seconds that a machine needs to start again.
+const REBOOT: u64 = 40;
+
 /// Seconds after which both ends close a connection over a dead link.
 const LINK_TIMEOUT: u64 = 4;
 
 /// Longest time in seconds for which a daemon hands its tasks over before a reboot.
 const HANDOVER_MAX: u64 = 30;
-
-/// Seconds after its end for which a fault may still affect a release, as slow replacements are starting.
-const AFTERMATH: u64 = 20;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
@@ -58,8 +58,6 @@ struct Fault {
 #[derive(Debug, Default)]
 pub(super) struct ActiveFaults {
     by_host: BTreeMap<usize, Fault>,
-    /// Seconds since the last fault has ended.
-    quiet_for: u64,
 }
 
 impl ActiveFaults {
@@ -67,16 +65,20 @@ impl ActiveFaults {
         self.by_host.is_empty()
     }
 
-    /// Returns true during a fault, and shortly after it.
-    pub(super) fn is_recent(&self) -> bool {
-        self.quiet_for < AFTERMATH
-    }
-
     /// Begins a random fault on a random host, unless that has one.
     pub(super) fn begin(&mut self, sim: &mut Sim, random: &mut StdRng) {
         let host = random.random_range(0..sim.len());
         let kind = *KINDS.choose(random).expect("there are kinds");
         let seconds = *DURATIONS.choose(random).expect("there are durations");
+        self.inject(sim, host, kind, seconds);
+    }
+
+    /// Switches a machine off for a while.
+    pub(super) fn cut_power(&mut self, sim: &mut Sim, host: usize) {
+        self.inject(sim, host, Kind::PowerLoss, REBOOT);
+    }
+
+    fn inject(&mut self, sim: &mut Sim, host: usize, kind: Kind, seconds: u64) {
         if self.by_host.contains_key(&host) {
             return;
         }
@@ -108,11 +110,6 @@ impl ActiveFaults {
 
     /// Advances the faults by one second.
     pub(super) fn step(&mut self, sim: &mut Sim) {
-        self.quiet_for = if self.is_empty() {
-            self.quiet_for + 1
-        } else {
-            0
-        };
         self.by_host.retain(|&host, fault| fault.step(sim, host));
 
         // A drain may take effect long after its request, so its end is requested for as long as necessary.

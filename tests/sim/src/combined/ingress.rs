@@ -4,15 +4,13 @@
 use std::collections::BTreeMap;
 
 use shoal_balancer::judge::{self, Judge};
-use shoal_balancer::{Role, Rollout, Scrutiny};
+use shoal_balancer::{Rollout, Scrutiny};
 use shoal_protocol::value::Verdict;
 use shoal_protocol::{TaskId, Time};
 
-use super::stack::Service;
+use super::visitors::{Outcome, Visitors};
 use crate::host::Host;
-use crate::{Program, Sim, Situation, trace};
-
-type Outcome = judge::Outcome<&'static str>;
+use crate::{Sim, Situation, trace};
 
 /// The proxies, by host and life of its daemon.
 #[derive(Default)]
@@ -34,10 +32,10 @@ struct Backend {
 
 impl Ingress {
     /// Sends the requests of one second.
-    pub(super) fn step(&mut self, sim: &mut Sim) {
+    pub(super) fn step(&mut self, sim: &mut Sim, visitors: &Visitors) {
         for index in sim.hosts_where(Host::is_responsive) {
             let proxy = self.0.entry((index, sim.hosts[index].life)).or_default();
-            proxy.judge(&backends(sim, index), sim.now);
+            proxy.judge(&backends(sim, index, visitors), sim.now);
             proxy.publish(sim, index);
         }
     }
@@ -101,25 +99,7 @@ impl Proxy {
     }
 }
 
-/// Names a node through which visitors do not get good responses.
-pub(super) fn outage(sim: &Sim) -> Option<String> {
-    for index in 0..sim.len() {
-        let outcomes =
-            Vec::from_iter(serving(&backends(sim, index)).map(|backend| backend.outcome));
-        if outcomes.is_empty() || outcomes.iter().any(|outcome| outcome.is_failure()) {
-            return Some(format!("the visitors of n{index} get {outcomes:?}"));
-        }
-    }
-    None
-}
-
-fn serving(backends: &[Backend]) -> impl Iterator<Item = &Backend> {
-    backends
-        .iter()
-        .filter(|backend| backend.rollout.role == Role::Serving)
-}
-
-fn backends(sim: &Sim, index: usize) -> Vec<Backend> {
+fn backends(sim: &Sim, index: usize, visitors: &Visitors) -> Vec<Backend> {
     let mut backends = Vec::new();
     for (_, upstream) in &sim.hosts[index].http_table.routes {
         for (&task, backend) in &upstream.backends {
@@ -127,41 +107,9 @@ fn backends(sim: &Sim, index: usize) -> Vec<Backend> {
                 task,
                 rollout: upstream.rollouts.get(&task).copied().unwrap_or_default(),
                 is_suspect: backend.suspect,
-                outcome: request(sim, index, sim.indices[&backend.node], task),
+                outcome: visitors.request_front(sim, index, backend.node, task),
             });
         }
     }
     backends
-}
-
-/// Returns the outcome of a request from the proxy of one host to a task on another.
-fn request(sim: &Sim, from: usize, to: usize, task: TaskId) -> Outcome {
-    if from != to && !(sim.linked(from, to) && sim.hosts[to].is_responsive()) {
-        return Outcome::Silent("unreachable");
-    }
-
-    match sim.hosts[to].containers.get(&task) {
-        Some(container) if container.is_listening(sim.now) => respond(sim, to, container.program()),
-        Some(_) | None => Outcome::Silent("refused"),
-    }
-}
-
-fn respond(sim: &Sim, host: usize, program: Program) -> Outcome {
-    if program == Program::Hanging {
-        return Outcome::Silent("timed out");
-    }
-    if program == Program::Failing {
-        return Outcome::Status(500);
-    }
-    Outcome::Status(if reaches_database(sim, host) {
-        200
-    } else {
-        503
-    })
-}
-
-/// Returns true if the containers of a host get responses from a database.
-fn reaches_database(sim: &Sim, host: usize) -> bool {
-    let mut databases = Service::Database.processes(sim).into_iter();
-    databases.any(|(at, _)| !sim.disks.is_hung(at) && (at == host || sim.linked(host, at)))
 }

@@ -2,7 +2,7 @@
 
 use shoal_control::faults::{Fault, Faults};
 use shoal_protocol::Level;
-use shoal_sim::{Invariant, Options, Scenario};
+use shoal_sim::{Bug, Invariant, Options, Scenario};
 
 use crate::suite::replayed_seed;
 
@@ -12,7 +12,23 @@ const SEEDS: u64 = 260;
 /// Fails unless some seed violates the invariant. Other violations are ignored, as a missing rule can do harm in several
 /// ways.
 fn assert_detected(scenario: Scenario, invariant: Invariant, plant: impl Fn(&mut Options)) {
-    for seed in replayed_seed().into_iter().chain(0..SEEDS) {
+    assert_detected_from(0, scenario, invariant, plant);
+}
+
+/// The same for a bug in a release. Its runs are long, so the search begins at a seed that has shown it before.
+fn assert_bug_detected(bug: Bug, invariant: Invariant, first: u64) {
+    assert_detected_from(first, Scenario::Combined, invariant, |options| {
+        options.bug = Some(bug)
+    });
+}
+
+fn assert_detected_from(
+    first: u64,
+    scenario: Scenario,
+    invariant: Invariant,
+    plant: impl Fn(&mut Options),
+) {
+    for seed in replayed_seed().into_iter().chain(first..first + SEEDS) {
         let mut options = scenario.options(seed);
         plant(&mut options);
         if scenario.run(options).violates(invariant) {
@@ -68,6 +84,39 @@ fn a_failover_without_fencing_is_detected() {
             options.level = Level::STANDBY;
         },
     );
+}
+
+#[test]
+fn a_rollback_that_breaks_the_site_and_succeeds_is_detected() {
+    assert_bug_detected(
+        Bug::RollbackSkipsOtherRoutes,
+        Invariant::BadReleaseFails,
+        32,
+    );
+}
+
+#[test]
+fn a_bad_backend_that_outlasts_a_slow_worker_is_detected() {
+    assert_bug_detected(Bug::VerdictWaitsForWorker, Invariant::VisitorsAreServed, 19);
+}
+
+#[test]
+fn a_migration_that_starts_twice_is_detected() {
+    assert_bug_detected(Bug::MigrationIsMoved, Invariant::MigrationRunsOnce, 3);
+}
+
+#[test]
+fn a_migration_without_its_database_is_detected() {
+    assert_bug_detected(
+        Bug::StaleReportIsTrusted,
+        Invariant::DependenciesComeFirst,
+        2,
+    );
+}
+
+#[test]
+fn an_old_task_that_stops_for_an_unproven_one_is_detected() {
+    assert_bug_detected(Bug::OldTaskStopsEarly, Invariant::VisitorsAreServed, 4);
 }
 
 #[test]

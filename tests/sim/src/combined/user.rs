@@ -1,0 +1,152 @@
+//! The user's Compose file, and the random changes that they release from it.
+
+use rand::RngExt;
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
+
+use super::stack::{PASSWORDS, Service, Version, Versions};
+use super::visitors::Schema;
+
+/// The chance in percent that a deployment changes a service.
+const CHANGES: [(Service, u32); 5] = [
+    (Service::Database, 10),
+    (Service::Queue, 10),
+    (Service::Backend, 65),
+    (Service::Worker, 45),
+    (Service::Front, 40),
+];
+
+/// What kind of command a release is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Kind {
+    Deployment,
+    Rollback,
+    /// A deployment of the versions that last served, after a release that has left the stack in another state.
+    Repair,
+}
+
+/// A release that the user asks for.
+#[derive(Debug, Clone)]
+pub(super) struct Draft {
+    pub(super) kind: Kind,
+    pub(super) versions: Versions,
+}
+
+/// What the user knows of their stack, from the results of commands.
+#[derive(Debug)]
+pub(super) struct User {
+    last_number: u64,
+    /// The versions that the stack was last reported to run.
+    pub(super) served: Versions,
+    /// The versions before the last deployment that succeeded.
+    earlier: Option<Versions>,
+    pub(super) needs_repair: bool,
+}
+
+impl User {
+    /// Returns a user whose stack has yet to be created.
+    pub(super) fn new() -> Self {
+        let first = Service::ALL.map(|service| (service, Version::first(service)));
+        Self {
+            last_number: 0,
+            served: first.into(),
+            earlier: None,
+            needs_repair: true,
+        }
+    }
+
+    /// Draws the next release. Before some rollbacks, the user drops a table that only the earlier backend needs.
+    pub(super) fn draw(&mut self, schema: &mut Schema, random: &mut StdRng) -> Draft {
+        if self.needs_repair {
+            return self.repair();
+        }
+        let Some(mut versions) = self.earlier.take_if(|_| random.random_ratio(1, 3)) else {
+            return self.draw_deployment(random);
+        };
+
+        let backend = versions[&Service::Backend].number;
+        if backend != self.served[&Service::Backend].number && random.random() {
+            schema.retire(backend);
+        }
+        versions.insert(Service::Migration, self.served[&Service::Migration]);
+        Draft {
+            kind: Kind::Rollback,
+            versions,
+        }
+    }
+
+    pub(super) fn repair(&self) -> Draft {
+        Draft {
+            kind: Kind::Repair,
+            versions: self.served.clone(),
+        }
+    }
+
+    /// Gives some services new versions. In half of all deployments, one of those is bad.
+    fn draw_deployment(&mut self, random: &mut StdRng) -> Draft {
+        let mut changed = Vec::new();
+        for (service, percent) in CHANGES {
+            if random.random_ratio(percent, 100) {
+                changed.push(service);
+            }
+        }
+
+        let mut versions = self.served.clone();
+        if random.random_ratio(1, 6) {
+            rotate_password(&mut versions, random.random_ratio(3, 4));
+            changed.push(Service::Backend);
+        }
+        if changed.contains(&Service::Backend) || changed.contains(&Service::Worker) {
+            changed.push(Service::Migration);
+        }
+
+        self.last_number += 1;
+        let culprit = changed.choose(random).copied().filter(|_| random.random());
+        for service in changed {
+            let bad = service.bad_programs().choose(random);
+            let good = service.good_programs().choose(random);
+            let program = bad.filter(|_| culprit == Some(service)).or(good);
+
+            let version = versions.get_mut(&service).expect("each has a version");
+            version.number = self.last_number;
+            version.program = *program.expect("each has a good program");
+        }
+        Draft {
+            kind: Kind::Deployment,
+            versions,
+        }
+    }
+
+    /// Notes that a release has succeeded.
+    pub(super) fn on_success(&mut self, draft: Draft) {
+        let before = std::mem::replace(&mut self.served, draft.versions);
+        if draft.kind == Kind::Deployment {
+            self.earlier = Some(before);
+        }
+        self.needs_repair = false;
+    }
+
+    /// Notes that a release was undone, and has left these versions. A bad one that has stayed, or a password that was
+    /// only changed in the file, needs another deployment.
+    pub(super) fn on_undo(&mut self, left: Versions) {
+        let database = left[&Service::Database];
+        self.needs_repair = !database.program.works()
+            || database.password != database.accepts
+            || database.password != left[&Service::Backend].password;
+        if !self.needs_repair {
+            self.served = left;
+        }
+    }
+}
+
+/// Gives the database and the backend the next secret. Unless `is_applied`, the database keeps its old password.
+fn rotate_password(versions: &mut Versions, is_applied: bool) {
+    for (service, version) in versions {
+        if matches!(service, Service::Database | Service::Backend) {
+            version.password = (version.password + 1) % PASSWORDS;
+        }
+        if *service == Service::Database && is_applied {
+            version.accepts = version.password;
+        }
+    }
+}

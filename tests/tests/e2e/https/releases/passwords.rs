@@ -78,13 +78,12 @@ fn a_rollback_that_breaks_the_site_is_undone() -> Result<()> {
 fn a_pre_start_step_runs_once_before_each_new_version() -> Result<()> {
     on_three_nodes(|lab| {
         let mut project = Project::with_password(lab, "first")?;
-        let command = "redis-cli -h db -p 80 -a first incr migrations";
-        project.file["services"]["web"]["pre_start"] = json!([{"command": command}]);
+        project.file["services"]["web"]["pre_start"] = json!([{"command": "work 0"}]);
 
-        for (version, runs) in [(2, "1"), (2, "1"), (3, "2")] {
+        for (version, runs) in [(2, 1), (2, 1), (3, 2)] {
             project.deploy(version, "")?.success()?;
-            let count = project.redis("first", "get migrations")?;
-            ensure!(count.trim() == runs, "{count} runs for version {version}");
+            let tasks = project.shoal("service ps -q web-pre-start-1")?.success()?;
+            ensure!(tasks.lines().count() == runs, "version {version}: {tasks}");
         }
         Ok(())
     })

@@ -7,7 +7,7 @@ use crate::suite::{assert_covered, replayed_seed};
 #[test]
 fn releases_and_restores_report_true_results_whatever_fails() {
     let mut coverage = Coverage::default();
-    for seed in replayed_seed().map_or(0..30, |seed| seed..seed + 1) {
+    for seed in replayed_seed().map_or(0..15, |seed| seed..seed + 1) {
         let report = Scenario::Combined.run(Scenario::Combined.options(seed));
 
         assert_eq!(

@@ -519,9 +519,9 @@ mod tests {
         let mut facts = facts();
         facts.level = Level::FIRST;
         for (versions, want) in [
-            (["0.6.0", "0.5.0"], 0),
-            (["0.6.0", ""], 0),
-            (["0.6.0", "0.6.1"], 1),
+            (["0.7.0", "0.6.0"], 0),
+            (["0.7.0", ""], 0),
+            (["0.7.0", "0.7.1"], 1),
         ] {
             for (node, version) in facts.nodes.iter_mut().zip(versions) {
                 node.status.as_mut().unwrap().version = version.to_owned();

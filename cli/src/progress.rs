@@ -55,7 +55,7 @@ pub(crate) async fn wait(
     };
 
     let result = tokio::select! {
-        result = converge(client, id, name, intent, &mut display) => result,
+        result = converge(client, id, intent, &mut display) => result,
         _ = tokio::signal::ctrl_c() => {
             display.finish();
             eprintln!("Operation continuing in background.\nUse `shoal service ps {name}` to check progress.");
@@ -70,7 +70,6 @@ pub(crate) async fn wait(
 async fn converge(
     client: &Client,
     id: &str,
-    name: &str,
     intent: Intent,
     display: &mut Display,
 ) -> Result<(), CliError> {
@@ -93,7 +92,13 @@ async fn converge(
 
         let before = monitor.verdict().clone();
         monitor.observe(&service, clock.now());
-        show(display, name, &service, &before, &monitor);
+        show(
+            display,
+            &service,
+            monitor.intent(),
+            &before,
+            monitor.verdict(),
+        );
         match monitor.verdict() {
             Verdict::Converged => return Ok(()),
             Verdict::Failed(failure) => return Err(CliError::Failed(failure.to_string())),
@@ -121,24 +126,24 @@ pub(crate) async fn through_outage<T>(
     }
 }
 
-/// Shows the tasks of a service and the verdict of its monitor, which was `before` when it was last shown.
+/// Shows the tasks of a service and the verdict on it, which was `before` when it was last shown.
 pub(crate) fn show(
     display: &mut Display,
-    name: &str,
     service: &ServiceState,
+    intent: Intent,
     before: &Verdict,
-    monitor: &Monitor,
+    verdict: &Verdict,
 ) {
     if service.is_scheduled {
         return;
     }
-    let progress = measure::progress(service, monitor.intent());
+    let progress = measure::progress(service, intent);
     display.show(&progress);
 
-    let converged = format!("Service {name} converged");
-    match monitor.verdict() {
+    let converged = format!("Service {} converged", service.spec.name);
+    match verdict {
         Verdict::Converged if service.spec.mode.is_job() => display.verify("job complete"),
-        Verdict::Converged if monitor.intent() == Intent::WhilePaused => {
+        Verdict::Converged if intent == Intent::WhilePaused => {
             display.verify(&format!("{converged}; {}", service.message));
         }
         Verdict::Converged => display.verify(&converged),

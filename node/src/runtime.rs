@@ -58,6 +58,7 @@ mod metrics;
 mod node_state;
 mod peer_api;
 mod readiness;
+mod releases;
 mod shells;
 mod shutdown;
 mod spare_images;
@@ -173,6 +174,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         events.clone(),
     ));
     alerts::spawn(event_loop.clone(), backend.clone());
+    releases::spawn(event_loop.clone(), backend.clone());
 
     let router = shoal_api::router(backend, metrics);
     let shutdown = CancellationToken::new();

@@ -142,6 +142,9 @@ impl Level {
     /// check path, and a deployment can hold services and change several at once ([`crate::write::release`]).
     pub const RELEASES: Level = Level(7);
 
+    /// From this level on, the cluster carries out the releases of stacks, and stores their results ([`crate::stack`]).
+    pub const STORED_RELEASES: Level = Level(8);
+
     /// Refuses `feature` if this level is below `needed`, the level that introduced it.
     pub fn require(self, needed: Level, feature: &str) -> Result<(), LevelTooLow> {
         if self >= needed {

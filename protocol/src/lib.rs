@@ -31,6 +31,7 @@ pub mod record;
 pub mod registry_auth;
 pub mod settings;
 pub mod spec;
+pub mod stack;
 pub mod status;
 pub mod subnet;
 pub mod task;

@@ -6,7 +6,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::docker_api::{DiskSpace, StandbyStatus};
+use crate::docker_api::{DiskSpace, ReleaseStatus, StandbyStatus};
 use crate::http::RouteStatus;
 
 /// The health of the cluster, for `shoal status` and monitoring.
@@ -46,6 +46,9 @@ pub struct StatusReport {
     /// The volumes with a standby, and the age of their copies.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub standbys: Vec<StandbyStatus>,
+    /// The releases that are running, and the last one of each stack if that has failed within a day.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub releases: Vec<ReleaseStatus>,
     /// Number of records that this node cannot read.
     #[serde(skip)]
     pub quarantined: u64,

@@ -15,6 +15,7 @@ use crate::lineage::Lineage;
 use crate::object::{Object, Sealed};
 use crate::record::{Key, PROVISIONAL_TAG, Record, SlotName};
 use crate::spec::{GenericResources, PortConfig};
+use crate::stack::{RELEASE_PLAN_TAG, STACK_TAG, StackRecord};
 use crate::task::TaskState;
 use crate::time::WallTime;
 use crate::tls::{TLS_TAG, TlsRecord};
@@ -92,6 +93,10 @@ pub enum Value {
     Volume(VolumeRecord),
     /// What a node runs without a quorum, for [`Key::provisional`].
     Provisional(ProvisionalTasks),
+    /// The releases of a stack, for [`Key::stack`].
+    Stack(StackRecord),
+    /// The encoded plan of a running release, for [`Key::release_plan`].
+    ReleasePlan(serde_bytes::ByteBuf),
 }
 
 /// The reasons why a record's body cannot be used. The record itself is kept as it is.
@@ -157,6 +162,11 @@ impl Value {
                 part: 0,
                 ..
             } => Self::Provisional(codec::decode_lenient(body)?),
+            Key::Other { tag: STACK_TAG, .. } => Self::Stack(codec::decode(body)?),
+            Key::Other {
+                tag: RELEASE_PLAN_TAG,
+                ..
+            } => Self::ReleasePlan(codec::decode(body)?),
             Key::Other { tag, .. } => return Err(ValueError::Kind(*tag)),
         };
 
@@ -222,6 +232,10 @@ impl Value {
             Self::Template(_) => key.template_of().is_some(),
             Self::Provisional(_) => key.provisional_of().is_some(),
             Self::Tls(record) => record.key() == *key,
+            Self::Stack(record) => Key::stack(&record.name) == *key,
+            Self::ReleasePlan(_) => {
+                matches!(key, Key::Other { tag, .. } if *tag == RELEASE_PLAN_TAG)
+            }
         }
     }
 
@@ -249,6 +263,8 @@ impl Value {
             Self::Level(value) => codec::encode(value),
             Self::Template(value) => codec::encode(value),
             Self::Tls(value) => codec::encode(value),
+            Self::Stack(value) => codec::encode(value),
+            Self::ReleasePlan(value) => codec::encode(value),
             Self::Provisional(value) => codec::encode(value),
             Self::Volume(value) => codec::encode_truncated(value.trailing_zero_fields(), value),
         }

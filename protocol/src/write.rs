@@ -15,6 +15,7 @@ use crate::volume::{VolumeChange, level_4};
 
 pub(crate) mod outcome;
 pub mod release;
+pub mod stack;
 
 pub use outcome::{WriteError, Written};
 
@@ -207,6 +208,13 @@ pub enum Write {
         /// What happens to the holds.
         step: release::HoldStep,
     },
+    /// Begins or advances the release of a stack. Needs [`Level::STORED_RELEASES`].
+    Stack {
+        /// Name of the stack.
+        name: String,
+        /// The change of its record.
+        change: Box<stack::StackChange>,
+    },
 }
 
 /// The change of a service's registry credentials in an update. Source: Docker Engine API v1.50, `registryAuthFrom`.
@@ -258,8 +266,9 @@ impl Write {
             } => FileSpec::parse(*kind, spec).map(drop),
             Self::UpdateCluster { cluster } => return cluster.check().map_err(WriteError::invalid),
             Self::Release(release) => return release.writes().try_for_each(|write| write.check()),
-            // The holder looks up and checks the spec that a rollback restores.
+            // The holder looks up and checks the spec that a rollback restores, and checks the effect of a step.
             Self::UpdateService { rollback: true, .. }
+            | Self::Stack { .. }
             | Self::UpdateObject {
                 kind: Kind::Network,
                 ..
@@ -314,6 +323,9 @@ impl Write {
             Self::ResealSecret { data, .. } => data.len(),
             Self::UpdateTls { changes } => {
                 crate::codec::encode(changes).map_or(0, |bytes| bytes.len())
+            }
+            Self::Stack { change, .. } => {
+                crate::codec::encode(change).map_or(0, |bytes| bytes.len())
             }
             Self::UpdateCluster { cluster } => cluster_bytes(cluster),
             Self::RemoveService { .. }

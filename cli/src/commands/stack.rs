@@ -7,6 +7,7 @@ mod binds;
 mod build;
 mod cluster;
 mod config;
+mod copier;
 mod deploy;
 mod discovery;
 mod failure;
@@ -20,11 +21,14 @@ mod logs;
 mod ls;
 mod migrate_data;
 mod migrations;
+mod narrator;
 mod outcome;
 mod plan;
 mod project;
 mod ps;
+mod refusal;
 mod release;
+mod releases;
 mod remarks;
 mod renames;
 mod revisions;
@@ -36,6 +40,7 @@ mod services;
 #[cfg(test)]
 mod testing;
 mod unchanged_files;
+mod watch;
 
 use std::collections::BTreeMap;
 
@@ -72,6 +77,8 @@ pub(crate) enum StackCommand {
     Rollback(rollback::RollbackArgs),
     /// List the services in the stack
     Services(services::ServicesArgs),
+    /// Follow the running release of a stack, or show the result of the last one
+    Watch(watch::WatchArgs),
 }
 
 impl StackCommand {
@@ -87,6 +94,7 @@ impl StackCommand {
             Self::Rm(args) => rm::run(client, args).await,
             Self::Rollback(args) => rollback::run(client, args).await,
             Self::Services(args) => services::run(client, args).await,
+            Self::Watch(args) => watch::run(client, args).await,
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Reads the facts by which services are judged.
 //!
-//! A daemon before 0.6.1 does not state them. They are then taken from Docker's objects, as far as those show them.
+//! A daemon before 0.7 does not state them. They are then taken from Docker's objects, as far as those show them.
 
 use std::cell::Cell;
 use std::cmp::Reverse;
@@ -75,7 +75,10 @@ impl<'a> Observer<'a> {
         };
         let services: Vec<Service> = self
             .client
-            .get(&format!("/services?{}", query(&[of_services])))
+            .get(&format!(
+                "/services?resolvedImages=true&{}",
+                query(&[of_services])
+            ))
             .await?;
 
         let mut tasks: Vec<(bool, Task)> = Vec::new();
@@ -162,7 +165,9 @@ fn state(service: Service, tasks: &[(bool, Task)], volumes: &[KnownVolume]) -> S
         is_worker: false,
         is_scheduled,
         tasks: summaries,
-        spec: service.spec,
+        spec: service.spec.as_shown(),
+        resolved_images: service.spec.task_template.container_spec.resolved_images,
+        previous_spec: service.previous_spec,
     }
 }
 

@@ -1,14 +1,38 @@
 //! Fits the cluster's problems into the lines below the header.
 
+use shoal_protocol::stack::ReleaseState;
 use shoal_protocol::status::{Problem, StatusReport};
 
+use crate::output::ellipsis;
 use crate::wrap::wrap;
 
+/// The mark before a running release, which is no problem.
+pub(crate) const RUNNING_MARK: &str = " > ";
 /// Width of the mark before a problem.
 const MARK_COLUMNS: usize = 3;
 
+/// Returns the problems and, in the lines that they leave, one line for each release that runs or has failed.
+pub(crate) fn with_releases(status: &StatusReport, width: usize, lines_max: usize) -> Vec<String> {
+    let mut lines = lines(status, width, lines_max);
+    for release in &status.releases {
+        let text =
+            format!("{}: {}", release.title(), release.detail()).replace(char::is_control, " ");
+        let mark = if release.is(ReleaseState::Running) {
+            RUNNING_MARK
+        } else {
+            " ! "
+        };
+        lines.push(format!(
+            "{mark}{}",
+            ellipsis(&text, width.saturating_sub(MARK_COLUMNS))
+        ));
+    }
+    lines.truncate(lines_max);
+    lines
+}
+
 /// Returns the problems in full if they fit. Otherwise the last line counts those that are truncated or omitted.
-pub(crate) fn lines(status: &StatusReport, width: usize, lines_max: usize) -> Vec<String> {
+fn lines(status: &StatusReport, width: usize, lines_max: usize) -> Vec<String> {
     let all: Vec<String> = status
         .warnings
         .iter()

@@ -135,7 +135,16 @@ pub(crate) fn draw(frame: &mut Frame<'_>, state: &State, theme: Theme) {
     let areas = Areas::divide(area, state);
     frame.render_widget(header(state, theme), areas.head);
     frame.render_widget(
-        Paragraph::new(problem_lines(state, area).join("\n")).style(theme.style(Tone::Bad)),
+        Paragraph::new(Vec::from_iter(problem_lines(state, area).into_iter().map(
+            |line| {
+                let tone = if line.starts_with(problems::RUNNING_MARK) {
+                    Tone::Busy
+                } else {
+                    Tone::Bad
+                };
+                Line::styled(line, theme.style(tone))
+            },
+        ))),
         areas.problems,
     );
     frame.render_widget(tabs(state, theme, areas.tabs.width), areas.tabs);
@@ -234,7 +243,7 @@ fn problem_lines(state: &State, area: Rect) -> Vec<String> {
             lines.truncate(lines_max);
             lines
         }
-        None => problems::lines(&state.snapshot().status, width, lines_max),
+        None => problems::with_releases(&state.snapshot().status, width, lines_max),
     }
 }
 

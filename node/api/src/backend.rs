@@ -21,7 +21,7 @@ use shoal_control::storage::volumes::{PlannedPromotion, promotion};
 use shoal_identity::{Backup, Purpose, UnlockKey};
 use shoal_protocol::docker_api::KnownVolume;
 use shoal_protocol::docker_api::{
-    ContainerStats, DiskSpace, JoinTokens, PeerLink, RebalanceStatus, ServiceStates,
+    ContainerStats, DiskSpace, JoinTokens, PeerLink, RebalanceStatus, ServiceStates, StackReleases,
     TaskReachability,
 };
 use shoal_protocol::http::{CheckRequest, CheckResult, HttpRoute, RenewRequest};
@@ -241,6 +241,9 @@ pub trait ShoalBackend {
         stack: Option<String>,
         service: Option<ServiceId>,
     ) -> Result<ServiceStates, ApiError>;
+
+    /// Returns the last releases of a stack.
+    async fn stack_releases(&self, stack: String) -> Result<StackReleases, ApiError>;
 
     /// Returns a backup from which the cluster can be restored. Fails on workers.
     async fn backup(&self) -> Result<Backup, ApiError>;

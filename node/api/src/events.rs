@@ -22,7 +22,7 @@ use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::RecvError;
 
 use self::docker::EngineEvents;
-use self::message::{FILTERS, TASK, names_a_type};
+use self::message::{FILTERS, RELEASE, TASK, names_a_type};
 use crate::server::filters::Filters;
 use crate::server::query::{is_true, parse_timestamp};
 use crate::{Api, ApiError, DockerProxy};
@@ -31,6 +31,7 @@ mod bus;
 pub mod difference;
 mod docker;
 mod message;
+pub mod releases;
 pub mod tasks;
 
 pub(crate) use self::message::repository_name;
@@ -51,7 +52,7 @@ struct EventsOptions {
     filters: Filters,
     /// The filters as the client sent them, to be passed to the engine.
     raw_filters: String,
-    /// True if the client asked for the events of tasks, which Docker's API lacks.
+    /// True if the client asked for the events of tasks and releases, which Docker's API lacks.
     has_tasks: bool,
     since: Option<WallTime>,
     until: Option<WallTime>,
@@ -88,7 +89,7 @@ impl EventsOptions {
     }
 
     fn includes(&self, event: &Event) -> bool {
-        (self.has_tasks || event.kind != TASK) && event.matches(&self.filters)
+        (self.has_tasks || ![TASK, RELEASE].contains(&event.kind)) && event.matches(&self.filters)
     }
 
     /// Returns true if the filters allow events of local scope.

@@ -46,6 +46,7 @@ pub use error::{ApiError, read_error_message};
 pub use events::EventBus;
 pub use metrics::Metrics;
 pub use server::caller::FromPeer;
+pub use shoal::service_images::pull_on_keepers;
 pub use shoal::volumes::peer_routes::COPY_HEADER;
 pub use snapshot::{Snapshot, SnapshotQuery};
 

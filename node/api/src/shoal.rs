@@ -4,8 +4,9 @@ use axum::Router;
 use axum::extract::DefaultBodyLimit;
 use axum::routing::{get, post};
 use shoal_identity::BACKUP_BYTES_MAX;
+use shoal_release::PLAN_BYTES_MAX;
 
-use crate::swarm::services::{release, resolve_image};
+use crate::swarm::services::{release, resolve_image, submission};
 use crate::swarm::{nodes, secrets_configs};
 use crate::{Api, logs};
 
@@ -21,7 +22,7 @@ mod node_loss;
 pub(crate) mod page;
 mod plan;
 mod recovery;
-mod service_images;
+pub(crate) mod service_images;
 mod services;
 pub(crate) mod stats;
 mod status;
@@ -46,6 +47,16 @@ pub(super) fn routes(api: &Api) -> Router<Api> {
         .route("/shoal/release", post(release::write))
         .route("/shoal/release/hold", post(release::hold))
         .route("/shoal/release/state", get(release::state))
+        .route(
+            "/shoal/stacks/{name}/releases",
+            get(submission::list)
+                .post(submission::submit)
+                .layer(DefaultBodyLimit::max(PLAN_BYTES_MAX)),
+        )
+        .route(
+            "/shoal/stacks/{name}/copies",
+            post(submission::report_copies),
+        )
         .route("/shoal/routes", get(http_routes::list))
         .route("/shoal/routes/ca", get(http_routes::private_root))
         .route("/shoal/routes/check", post(http_routes::check))

@@ -8,6 +8,7 @@ pub mod orchestrator;
 pub mod preview;
 pub mod provisional;
 pub(crate) mod rebalance;
+pub mod releases;
 pub mod schedule;
 pub mod scheduler;
 pub(crate) mod service_state;

@@ -31,6 +31,7 @@ use shoal_control::network::http;
 use shoal_control::network::overlay::paths;
 use shoal_control::scheduling::forecast::Scene;
 use shoal_control::scheduling::preview;
+use shoal_control::scheduling::releases;
 use shoal_control::status::findings::Findings;
 use shoal_control::storage::data;
 use shoal_control::storage::images::spares::{Keepers, Spare, stand_in};
@@ -38,7 +39,7 @@ use shoal_control::storage::volumes::{PlannedPromotion, health, promotion};
 use shoal_identity::{Backup, Purpose, UnlockKey};
 use shoal_protocol::docker_api::{
     ContainerStats, DiskSpace, JoinTokens, KnownVolume, PeerLink, RebalanceStatus, ServiceStates,
-    TaskReachability,
+    StackReleases, TaskReachability,
 };
 use shoal_protocol::http::{CheckRequest, CheckResult, HttpRoute, RenewRequest};
 use shoal_protocol::lease::LeaseId;
@@ -277,7 +278,7 @@ fn base_report(
     facts.report()
 }
 
-/// Completes a report with `findings` and the checks of services, keys, overlay paths, routes and standbys.
+/// Completes a report with `findings` and the checks of services, keys, overlay paths, routes, standbys and releases.
 fn with_cluster_checks(
     control: &Control,
     mut report: StatusReport,
@@ -302,6 +303,7 @@ fn with_cluster_checks(
     report.standbys = with_facts(store, nodes, now.time, |facts| {
         health::check(facts, now.wall, &mut findings)
     });
+    report.releases = releases::notable(store, report.quorum, now.wall);
     with_findings(report, findings)
 }
 
@@ -622,6 +624,13 @@ impl ShoalBackend for NodeBackend {
                 service == Some(id) || stack.is_some() && spec.stack() == stack.as_deref()
             };
             control.service_states(is_selected, now.time)
+        })
+        .await
+    }
+
+    async fn stack_releases(&self, stack: String) -> Result<StackReleases, ApiError> {
+        self.read_control(move |control, now| {
+            releases::of_stack(control.store(), &stack, control.has_quorum(now.time))
         })
         .await
     }

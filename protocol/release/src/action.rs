@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use shoal_protocol::docker_api::ServiceStates;
+use serde::{Deserialize, Serialize};
+use shoal_protocol::docker_api::{DataCopy, ReleaseStatus, ServiceStates};
 
 use crate::failure::Cause;
-use crate::plan::Need;
+use crate::plan::{Need, Pull, Removal};
 use crate::routes::Check;
 use crate::undo::Undo;
 use crate::write::ServiceWrite;
@@ -18,11 +19,11 @@ pub struct Observed<'a> {
     pub states: Option<&'a ServiceStates>,
     /// The last check of each route, by the route's name.
     pub checks: &'a BTreeMap<String, Check>,
-    /// The response to the last action, if that was a write or a pull.
+    /// The response to the last action, if that was an operation.
     pub response: Option<&'a Response>,
 }
 
-/// The response to a write or a pull.
+/// The response to an operation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Response {
     /// It has succeeded.
@@ -38,10 +39,8 @@ pub enum Response {
 /// What the driver does next.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Action {
-    /// Write a service, and report the response.
-    Write(ServiceWrite),
-    /// Have nodes pull the images of the services that run no task now, and report the response.
-    PullImages,
+    /// Perform an operation, and report the response.
+    Perform(Operation),
     /// Observe again shortly.
     Wait(Wait),
     /// The release has failed for these causes, the first one first. Carry out the undo as a release of its own.
@@ -50,8 +49,23 @@ pub enum Action {
     Finish(Outcome),
 }
 
+/// A request to the cluster. Each may be repeated.
+#[derive(Debug, Clone, PartialEq)]
+pub enum Operation {
+    /// Write the service of a step.
+    Write(Box<ServiceWrite>),
+    /// Hold the services with these IDs, which stops their tasks. The holds end with the write, or with the release.
+    Stop(Vec<String>),
+    /// Copy data. The number counts the copies of the release from 0.
+    Copy(u64, DataCopy),
+    /// Have nodes pull images.
+    Pull(Vec<Pull>),
+    /// Remove services.
+    Remove(Vec<Removal>),
+}
+
 /// What a release waits for.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Wait {
     /// The cluster does not respond, or has no quorum. This time counts against nobody.
     Cluster,
@@ -64,6 +78,10 @@ pub enum Wait {
         /// What it needs of that.
         need: Need,
     },
+    /// The service with this name has to stop before another one takes over.
+    Stop(String),
+    /// An undo is about to remove the service with this name.
+    Removal(String),
     /// The service with this name has not converged.
     Service(String),
     /// The route with this name has not passed a check since all services converged.
@@ -73,9 +91,9 @@ pub enum Wait {
 impl fmt::Display for Wait {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Cluster => {
-                f.write_str("waiting for the cluster, which does not respond or has no quorum")
-            }
+            Self::Cluster => f.write_str(ReleaseStatus::NO_QUORUM),
+            Self::Removal(name) => write!(f, "waiting to remove {name}"),
+            Self::Stop(name) => write!(f, "waiting for {name} to stop"),
             Self::Dependency {
                 service,
                 dependency,
@@ -88,7 +106,7 @@ impl fmt::Display for Wait {
 }
 
 /// The result of a release that is not undone.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
     /// All services run their new version, and the routes work.
     Succeeded,

@@ -31,6 +31,8 @@ const WORK_MAX: Duration = Duration::from_secs(12 * 60 * 60);
 #[derive(Debug, Clone)]
 pub(crate) struct Limits {
     began: Time,
+    /// The time that earlier drivers have spent on the release.
+    spent: Duration,
     timeout: Option<Duration>,
     crash_grace: Duration,
     /// The last time at which a task that others may need was starting, in a slot without failures.
@@ -38,10 +40,16 @@ pub(crate) struct Limits {
 }
 
 impl Limits {
-    /// Returns the limits of a release that changes this many services.
-    pub(crate) fn new(timeout: Option<Duration>, services: usize, now: Time) -> Self {
+    /// Returns the limits of a release that changes this many services, and has `spent` some time already.
+    pub(crate) fn new(
+        timeout: Option<Duration>,
+        services: usize,
+        spent: Duration,
+        now: Time,
+    ) -> Self {
         Self {
             began: now,
+            spent,
             timeout,
             crash_grace: if services > 1 {
                 GRACE_WITH_OTHERS
@@ -50,6 +58,11 @@ impl Limits {
             },
             last_activity: now,
         }
+    }
+
+    /// Returns the time that counts against the user's timeout.
+    pub(crate) fn elapsed(&self, now: Time) -> Duration {
+        self.spent + now.since(self.began)
     }
 }
 
@@ -79,7 +92,7 @@ impl Deadline {
     ) -> Option<Failure> {
         let slots = Slots::of(service, Intent::Update);
         if let Some(timeout) = limits.timeout
-            && now >= limits.began + timeout
+            && limits.elapsed(now) >= timeout
         {
             let task = late_task(service, &slots);
             return Some(Failure::TimedOut { timeout, task });

@@ -2,13 +2,17 @@
 
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
 use shoal_protocol::TaskState;
-use shoal_protocol::docker_api::CompletedRollback;
+use shoal_protocol::docker_api::{CompletedRollback, Unhealthy, UpdateMessage};
 
 use crate::plan::Need;
 
+/// Upper bound on the length of a cause in one line.
+const SUMMARY_CHARS_MAX: usize = 300;
+
 /// Why a service has failed. The wording for updates is that of Docker's client.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum Failure {
     /// Its update has failed with this message, and is paused.
     #[error("service update paused: {0}")]
@@ -100,6 +104,31 @@ impl Failure {
             Self::NodeLost | Self::OutcomeUnknown | Self::Unplaced(_)
         )
     }
+
+    /// Returns the task and the cause in the message of a failed update.
+    pub fn blame(&self) -> Option<(&str, &str)> {
+        let (Self::UpdatePaused(message)
+        | Self::RolledBack(message)
+        | Self::RollbackPaused(message)) = self
+        else {
+            return None;
+        };
+        match UpdateMessage::parse(message)? {
+            UpdateMessage::Failed { task, cause, .. } => Some((task, cause)),
+            UpdateMessage::InProgress { .. } => None,
+        }
+    }
+
+    /// Returns the reason for a failed update without the wording of Docker's API; `None` for any other failure.
+    pub fn in_plain_words(&self) -> Option<String> {
+        let (_, cause) = self.blame()?;
+        Some(match Unhealthy::parse(cause) {
+            Some(Unhealthy { output: "" }) => "its health check failed".to_owned(),
+            Some(Unhealthy { output }) => format!("its health check failed: {output}"),
+            None if cause.is_empty() => "it exited with 0".to_owned(),
+            None => cause.trim_start_matches("task: ").to_owned(),
+        })
+    }
 }
 
 fn describe(task: Option<&(TaskState, String)>) -> String {
@@ -113,7 +142,7 @@ fn describe(task: Option<&(TaskState, String)>) -> String {
 }
 
 /// Why a release has failed.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum Cause {
     /// A service has failed.
     #[error("{name}: {failure}")]
@@ -155,12 +184,47 @@ pub enum Cause {
         /// True if it passed its check before the release.
         has_worked: bool,
     },
-    /// A write or a pull was refused with this message.
+    /// The service with this name still runs, although another one has to take over its data or its ports.
+    #[error("failed to stop {0} in time; see 'shoal service ps {0}'")]
+    NotStopped(String),
+    /// A write, a copy or a pull was refused with this message.
     #[error("{0}")]
     Refused(String),
 }
 
 impl Cause {
+    /// Returns the cause in one line that can stand alone, as in the history or in an alert.
+    pub fn summary(&self) -> String {
+        let text = match self {
+            Self::Route {
+                name,
+                has_worked: true,
+            } => format!("{name} responded before, and failed afterwards"),
+            Self::Route {
+                name,
+                has_worked: false,
+            } => format!("{name} failed before and afterwards"),
+            Self::Service { .. }
+            | Self::Dependency { .. }
+            | Self::NotStopped(_)
+            | Self::Refused(_) => {
+                let plain = self
+                    .culprit()
+                    .and_then(|(name, failure)| Some((name, failure.in_plain_words()?)));
+                match plain {
+                    Some((name, reason)) => format!("the new version of {name} failed: {reason}"),
+                    None => self.to_string(),
+                }
+            }
+        };
+        let words = text.split_whitespace();
+        Vec::from_iter(words)
+            .join(" ")
+            .chars()
+            .take(SUMMARY_CHARS_MAX)
+            .collect()
+    }
+
     /// Returns the service that has failed, if one has, and how.
     pub fn culprit(&self) -> Option<(&str, &Failure)> {
         match self {
@@ -170,7 +234,7 @@ impl Cause {
                 failure,
                 ..
             } => Some((name, failure)),
-            Self::Route { .. } | Self::Refused(_) => None,
+            Self::Route { .. } | Self::NotStopped(_) | Self::Refused(_) => None,
         }
     }
 }

@@ -1,49 +1,61 @@
 //! The state of a release, and the one function that advances it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
 use shoal_protocol::Time;
 
-use crate::action::{Action, Observed, Outcome, Wait};
+use crate::action::{Action, Observed, Operation, Outcome, Wait};
 use crate::deadline::Limits;
 use crate::dependency::{Awaited, Condition};
 use crate::failure::Cause;
+use crate::handover::{Handovers, Preparation};
 use crate::monitor::{Monitor, Verdict};
-use crate::plan::{Change, Intent, Need, Plan, Step};
+use crate::plan::{Change, Intent, Need, Plan, Purpose, Step};
 use crate::request::{Request, Settled};
 use crate::routes::{Check, Routes};
 use crate::slots::{Services, Slots, is_done, is_running};
 use crate::status::{is_steady, serves};
-use crate::write::ServiceWrite;
+use crate::write::{Context, ServiceWrite};
 use crate::written::Written;
 use crate::{routes, undo, write};
 
-/// Total time for which the cluster may be out of reach.
-const OUTAGE_MAX: Duration = Duration::from_secs(5 * 60);
+/// Time before an undo removes a new service, in which those who watch fetch its last output.
+const REMOVAL_DELAY: Duration = Duration::from_secs(5);
 
 /// A release in progress: its plan, and what has happened so far.
 #[derive(Debug, Clone)]
 pub struct Release {
-    plan: Plan,
+    plan: Arc<Plan>,
+    stored: Checkpoint,
     clock: Clock,
     limits: Limits,
-    /// The services that were steady at the first observation; `None` before that.
-    steady: Option<BTreeSet<String>>,
-    /// The steps that are written, in their order.
-    written: Vec<Written>,
     /// The waits of the next step, by the position of the dependency.
     conditions: BTreeMap<usize, Awaited>,
     /// The request whose response is outstanding, or that has to be repeated.
     request: Option<Request>,
     routes: Routes,
-    has_pulled: bool,
     /// The time since which all services have been converged.
     settled: Option<Time>,
-    /// The failures so far, the first one first.
-    causes: Vec<Cause>,
     /// The last action, once the release is over.
     end: Option<Action>,
+}
+
+/// What a release has done and decided. With this and its plan, another driver continues it. That one starts all timers
+/// again, so its own absence counts against nobody.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct Checkpoint {
+    /// The services that were steady at the first observation; `None` before that.
+    steady: Option<BTreeSet<String>>,
+    /// The steps that are written, in their order.
+    pub(crate) written: Vec<Written>,
+    handovers: Handovers,
+    has_pulled: bool,
+    has_pruned: bool,
+    /// The failures so far, the first one first.
+    causes: Vec<Cause>,
 }
 
 /// The release's own time, which stops while the cluster is out of reach.
@@ -56,34 +68,68 @@ struct Clock {
 impl Release {
     /// Returns a release that has not written anything yet.
     pub fn new(plan: Plan, now: Time) -> Self {
+        Self::resume(plan, Checkpoint::default(), Duration::ZERO, now)
+    }
+
+    /// Continues a release that has `spent` some of its timeout.
+    pub(crate) fn resume(plan: Plan, stored: Checkpoint, spent: Duration, now: Time) -> Self {
         let changed = plan.steps.iter().filter(|step| step.change.has_new_spec());
         Self {
-            limits: Limits::new(plan.timeout, changed.count(), now),
-            plan,
+            limits: Limits::new(plan.timeout, changed.count(), spent, now),
+            plan: Arc::new(plan),
+            stored,
             clock: Clock {
                 last: now,
                 stopped: Duration::ZERO,
             },
-            steady: None,
-            written: Vec::new(),
             conditions: BTreeMap::new(),
             request: None,
             routes: Routes::default(),
-            has_pulled: false,
             settled: None,
-            causes: Vec::new(),
             end: None,
+        }
+    }
+
+    /// Returns the plan.
+    pub fn plan(&self) -> &Plan {
+        &self.plan
+    }
+
+    pub(crate) fn checkpoint(&self) -> &Checkpoint {
+        &self.stored
+    }
+
+    /// Returns the time that has counted against the timeout until the last step.
+    pub(crate) fn elapsed(&self) -> Duration {
+        self.limits.elapsed(self.clock.now())
+    }
+
+    /// Notes that the outstanding operation has succeeded.
+    pub(crate) fn complete_request(&mut self) {
+        let Some(request) = self.request.take() else {
+            return;
+        };
+
+        self.stored.handovers.on_done(&request.operation);
+        match (request.operation, request.monitor) {
+            (Operation::Write(write), Some(monitor)) => {
+                let written = Written::new(&write, monitor, self.clock.now());
+                self.stored.written.push(written);
+            }
+            (Operation::Pull(_), _) => self.stored.has_pulled = true,
+            (Operation::Remove(_), _) => self.stored.has_pruned = true,
+            (Operation::Write(_) | Operation::Stop(_) | Operation::Copy(..), _) => {}
         }
     }
 
     /// Returns the number of steps that are written.
     pub fn steps_written(&self) -> usize {
-        self.written.len()
+        self.stored.written.len()
     }
 
     /// Returns the written services that have to converge, each with its monitor.
     pub fn monitors(&self) -> impl Iterator<Item = (&str, &Monitor)> {
-        let steps = self.plan.steps.iter().zip(&self.written);
+        let steps = self.plan.steps.iter().zip(&self.stored.written);
         let awaited = steps.filter(|(step, _)| !step.is_migration && !self.is_left_alone(step));
         awaited.map(|(step, written)| (step.spec.name.as_str(), &written.monitor))
     }
@@ -125,6 +171,10 @@ impl Release {
         if let Some(action) = self.settle_request(&services, now) {
             return action;
         }
+        // A release prunes only after its verdict, which then stands.
+        if self.stored.has_pruned && self.plan.purpose != Purpose::Undo && !self.plan.is_detached {
+            return self.succeed();
+        }
         self.record(observed.checks, &services);
         if let Some(name) = self.overtaken_service(&services) {
             tracing::info!(service = name, "the release was overtaken");
@@ -149,7 +199,11 @@ impl Release {
     }
 
     fn without_cluster(&self) -> Action {
-        if self.clock.stopped < OUTAGE_MAX {
+        if self
+            .plan
+            .outage_max
+            .is_none_or(|max| self.clock.stopped < max)
+        {
             return Action::Wait(Wait::Cluster);
         }
         tracing::warn!("giving up, as the cluster has been out of reach for too long");
@@ -157,17 +211,23 @@ impl Release {
     }
 
     fn record(&mut self, checks: &BTreeMap<String, Check>, services: &Services<'_>) {
-        self.steady.get_or_insert_with(|| {
+        self.stored.steady.get_or_insert_with(|| {
             let steady = services.iter().filter(|(_, service)| is_steady(service));
             steady.map(|(name, _)| (*name).to_owned()).collect()
         });
 
         for (name, check) in checks {
             let began = check.began - self.clock.stopped;
-            self.routes.record(name, Check { began, ..*check });
+            self.routes.record(
+                name,
+                Check {
+                    began,
+                    ..check.clone()
+                },
+            );
         }
 
-        for (step, written) in self.plan.steps.iter().zip(&mut self.written) {
+        for (step, written) in self.plan.steps.iter().zip(&mut self.stored.written) {
             written.note_index(services.get(step.spec.name.as_str()).copied());
         }
     }
@@ -178,42 +238,60 @@ impl Release {
     }
 
     fn was_steady(&self, name: &str) -> bool {
-        self.steady
+        self.stored
+            .steady
             .as_ref()
             .is_some_and(|steady| steady.contains(name))
     }
 
-    /// Takes the result of the last write or pull. Returns an action unless that has succeeded.
+    /// Takes the result of the last operation. Returns an action unless that has succeeded.
     fn settle_request(&mut self, services: &Services<'_>, now: Time) -> Option<Action> {
-        let mut request = self.request.take()?;
-        match request.settle(&self.plan, services, now) {
-            Settled::Written(written) => {
-                self.written.push(*written);
+        match self.request.as_mut()?.settle(&self.plan, services, now) {
+            Settled::Done => {
+                self.complete_request();
                 None
             }
-            Settled::Pulled => {
-                self.has_pulled = true;
-                None
-            }
-            Settled::Repeat(action) => {
-                self.request = Some(request);
-                // Much time may have passed since the first attempt.
-                if matches!(action, Action::Write(_))
-                    && let Err(other) = self.check_dependencies(services, now)
-                {
-                    return Some(*other);
-                }
-                Some(action)
-            }
+            Settled::Repeat => Some(self.repeat_request(services, now)),
             Settled::Refused(message) => Some(self.fail(Some(Cause::Refused(message)), services)),
             Settled::Abandoned(outcome) => Some(Action::Finish(outcome)),
+        }
+    }
+
+    fn repeat_request(&mut self, services: &Services<'_>, now: Time) -> Action {
+        let mut request = self.request.take().expect("the caller has settled it");
+        let mut obstacle = None;
+        if let Operation::Write(write) = &mut request.operation {
+            **write = self.write_of(write.step, services);
+            // Much time may have passed since the first attempt.
+            obstacle = self.check_dependencies(services, now).err();
+        }
+
+        let action = obstacle.map_or(Action::Perform(request.operation.clone()), |other| *other);
+        self.request = Some(request);
+        action
+    }
+
+    fn perform(&mut self, operation: Operation, monitor: Option<Monitor>, now: Time) -> Action {
+        self.request = Some(Request::new(operation.clone(), monitor, now));
+        Action::Perform(operation)
+    }
+
+    fn write_of(&self, position: usize, services: &Services<'_>) -> ServiceWrite {
+        let step = &self.plan.steps[position];
+        let service = services.get(step.spec.name.as_str()).copied();
+        ServiceWrite {
+            context: self
+                .stored
+                .handovers
+                .context(&self.plan, position, services),
+            ..ServiceWrite::new(position, step, service)
         }
     }
 
     /// Returns a service of the plan to which somebody else has given another version.
     fn overtaken_service(&self, services: &Services<'_>) -> Option<&str> {
         for (position, step) in self.plan.steps.iter().enumerate() {
-            let written = self.written.get(position);
+            let written = self.stored.written.get(position);
             let service = services.get(step.spec.name.as_str()).copied();
             if written.is_none_or(Written::is_seen)
                 && write::is_overtaken(step, written.is_some(), service)
@@ -232,7 +310,7 @@ impl Release {
         }
 
         let mut is_final = false;
-        for position in 0..self.written.len() {
+        for position in 0..self.stored.written.len() {
             let step = &self.plan.steps[position];
             if step.is_migration || self.is_left_alone(step) {
                 continue;
@@ -240,11 +318,12 @@ impl Release {
 
             let name = &step.spec.name;
             let service = services.get(name.as_str()).copied();
-            let Some(failure) = self.written[position].judge(service, &mut self.limits, now) else {
+            let Some(failure) = self.stored.written[position].judge(service, &mut self.limits, now)
+            else {
                 continue;
             };
             tracing::info!(service = name, %failure, "a service has failed");
-            self.causes.push(Cause::Service {
+            self.stored.causes.push(Cause::Service {
                 name: name.clone(),
                 failure,
             });
@@ -261,7 +340,7 @@ impl Release {
             }
 
             let service = services.get(step.spec.name.as_str());
-            let is_replaced = match (self.written.get(position), service) {
+            let is_replaced = match (self.stored.written.get(position), service) {
                 (Some(written), _) if matches!(written.monitor.verdict(), Verdict::Failed(_)) => {
                     true
                 }
@@ -286,16 +365,31 @@ impl Release {
 
     /// Returns the write of the next step that has one, or what that waits for; `None` once all are written.
     fn next_step(&mut self, services: &Services<'_>, now: Time) -> Option<Action> {
-        while self.written.len() < self.plan.steps.len() {
+        while self.stored.written.len() < self.plan.steps.len() {
             let ignored = match self.check_dependencies(services, now) {
                 Ok(ignored) => ignored,
                 Err(action) => return Some(*action),
             };
 
-            let position = self.written.len();
+            let position = self.stored.written.len();
+            match self
+                .stored
+                .handovers
+                .prepare(&self.plan, position, services, now)
+            {
+                Some(Preparation::Perform(operation)) => {
+                    return Some(self.perform(operation, None, now));
+                }
+                Some(Preparation::Stopping(name)) => return Some(Action::Wait(Wait::Stop(name))),
+                Some(Preparation::Overdue(name)) => {
+                    return Some(self.fail(Some(Cause::NotStopped(name)), services));
+                }
+                None => {}
+            }
+
             let step = &self.plan.steps[position];
             let service = services.get(step.spec.name.as_str()).copied();
-            let mut write = ServiceWrite::new(position, step, service);
+            let mut write = self.write_of(position, services);
             write.ignored = ignored;
             let monitor = if self.is_left_alone(step) {
                 Monitor::of_steady()
@@ -309,14 +403,13 @@ impl Release {
             };
 
             self.conditions.clear();
-            if write.change == Change::Keep {
-                self.written.push(Written::new(&write, monitor, now));
+            if write.edit.change == Change::Keep && write.context == Context::Alone {
+                self.stored.written.push(Written::new(&write, monitor, now));
                 continue;
             }
 
-            tracing::info!(service = step.spec.name, change = ?write.change, "writing a service");
-            self.request = Some(Request::write(write.clone(), monitor, now));
-            return Some(Action::Write(write));
+            tracing::info!(service = step.spec.name, change = ?write.edit.change, "writing a service");
+            return Some(self.perform(Operation::Write(Box::new(write)), Some(monitor), now));
         }
         None
     }
@@ -327,7 +420,7 @@ impl Release {
         services: &Services<'_>,
         now: Time,
     ) -> Result<Vec<Cause>, Box<Action>> {
-        let position = self.written.len();
+        let position = self.stored.written.len();
         let (earlier, rest) = self.plan.steps.split_at(position);
         let step = &rest[0];
         let is_rest_unchanged = rest.iter().all(|step| !step.change.has_new_spec());
@@ -343,7 +436,7 @@ impl Release {
                 continue;
             }
 
-            let written = &self.written[other];
+            let written = &self.stored.written[other];
             let condition = match written.observed(services.get(name.as_str()).copied(), now) {
                 Ok(Some(service)) => {
                     let awaited = self.conditions.entry(number).or_default();
@@ -391,7 +484,20 @@ impl Release {
     /// Waits until the written services have converged and the routes work.
     fn conclude(&mut self, services: &Services<'_>, now: Time) -> Action {
         if self.plan.is_detached {
-            return Action::Finish(Outcome::Detached);
+            return self
+                .prune(services, now)
+                .unwrap_or(Action::Finish(Outcome::Detached));
+        }
+        // What the failed release has created goes early, whether the previous version works or not.
+        if self.plan.purpose == Purpose::Undo {
+            if let Some(removal) = self.plan.pruned.first()
+                && self.limits.elapsed(now) < REMOVAL_DELAY
+            {
+                return Action::Wait(Wait::Removal(removal.name.clone()));
+            }
+            if let Some(action) = self.prune(services, now) {
+                return action;
+            }
         }
 
         let is_open = |monitor: &Monitor| {
@@ -402,13 +508,12 @@ impl Release {
             self.settled = None;
             return Action::Wait(Wait::Service(name));
         }
-        if !self.causes.is_empty() {
-            return Action::Finish(Outcome::Failed(self.causes.clone()));
+        if !self.stored.causes.is_empty() {
+            return Action::Finish(Outcome::Failed(self.stored.causes.clone()));
         }
 
-        if self.plan.pulls_images && !self.has_pulled {
-            self.request = Some(Request::pull(now));
-            return Action::PullImages;
+        if !self.plan.pulls.is_empty() && !self.stored.has_pulled {
+            return self.perform(Operation::Pull(self.plan.pulls.clone()), None, now);
         }
 
         let settled = *self.settled.get_or_insert(now);
@@ -417,23 +522,36 @@ impl Release {
             .pending(&self.plan.routes, services, settled, now)
         {
             Ok(Some(name)) => Action::Wait(Wait::Route(name)),
-            Ok(None) => {
-                tracing::info!("the release has succeeded");
-                Action::Finish(Outcome::Succeeded)
-            }
+            Ok(None) => self.prune(services, now).unwrap_or_else(|| self.succeed()),
             Err(cause) => self.fail(Some(cause), services),
         }
+    }
+
+    fn succeed(&self) -> Action {
+        tracing::info!("the release has succeeded");
+        Action::Finish(Outcome::Succeeded)
+    }
+
+    /// Returns the removal of the pruned services, unless that is done.
+    fn prune(&mut self, services: &Services<'_>, now: Time) -> Option<Action> {
+        let mut pruned = self.plan.pruned.clone();
+        pruned.retain(|removal| services.values().any(|service| service.id == removal.id));
+        if pruned.is_empty() || self.stored.has_pruned {
+            return None;
+        }
+        Some(self.perform(Operation::Remove(pruned), None, now))
     }
 
     /// Ends the release for its causes so far, and a further one. It is undone if any service can return.
     fn fail(&mut self, cause: Option<Cause>, services: &Services<'_>) -> Action {
         // The failure of a dependency may be known already as that of a service.
         if let Some((name, _)) = cause.as_ref().and_then(Cause::culprit) {
-            self.causes
+            self.stored
+                .causes
                 .retain(|known| known.culprit().is_none_or(|(other, _)| other != name));
         }
-        self.causes.extend(cause);
-        let causes = self.causes.clone();
+        self.stored.causes.extend(cause);
+        let causes = self.stored.causes.clone();
 
         if !undo::is_possible(&self.plan, services) {
             tracing::info!(?causes, "the release has failed, and nothing can return");
@@ -455,6 +573,10 @@ impl Clock {
             self.stopped += now.since(self.last);
         }
         self.last = now;
-        now - self.stopped
+        self.now()
+    }
+
+    fn now(self) -> Time {
+        self.last - self.stopped
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
 use shoal_protocol::docker_api::{ServiceState, TaskSummary};
 use shoal_protocol::value::UpdateState;
 use shoal_protocol::{TaskState, Time};
@@ -17,14 +18,14 @@ use crate::status::Status;
 const STABLE_DEFAULT: Duration = Duration::from_secs(5);
 
 /// The verdict on a changed service so far.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Verdict {
     /// Tasks are being replaced or started.
     Starting,
     /// All new tasks serve, and the cluster's guard is watching them.
     Watched,
-    /// All tasks run, and have to keep running for this long.
-    Stabilizing(Duration),
+    /// All tasks run, and have to keep running for this long. The time is not stored, as it changes all the time.
+    Stabilizing(#[serde(skip)] Duration),
     /// It works.
     Converged,
     /// Its update has failed with this message, and the cluster is rolling it back.
@@ -34,7 +35,7 @@ pub enum Verdict {
 }
 
 /// What earlier observations have shown of one changed service.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Monitor {
     intent: Intent,
     /// True if a crash fails the service at once, even after its update has completed.
@@ -43,6 +44,7 @@ pub struct Monitor {
     must_keep_running: bool,
     verdict: Verdict,
     /// The time since which all tasks have been running.
+    #[serde(skip)]
     running_since: Option<Time>,
     /// The tasks that had failed when the service converged. The cluster has judged those.
     tolerated: BTreeSet<String>,
@@ -166,20 +168,23 @@ impl Monitor {
 
     /// Counts down the time for which all tasks have to keep running.
     fn stabilize(&mut self, service: &ServiceState, now: Time) -> Verdict {
-        let config = match service.update {
-            Some(UpdateState::RollbackCompleted) => &service.spec.rollback_config,
-            Some(_) | None => &service.spec.update_config,
-        };
-        let period = match config {
-            Some(config) if config.monitor > 0 => Duration::from_nanos(config.monitor),
-            Some(_) | None => STABLE_DEFAULT,
-        };
-
         let since = *self.running_since.get_or_insert(now);
-        match (since + period).since(now) {
+        match (since + stable_period(service)).since(now) {
             Duration::ZERO => Verdict::Converged,
             remaining => Verdict::Stabilizing(remaining),
         }
+    }
+}
+
+/// Returns the time for which all tasks of a service have to keep running if no update has monitored them.
+pub fn stable_period(service: &ServiceState) -> Duration {
+    let config = match service.update {
+        Some(UpdateState::RollbackCompleted) => &service.spec.rollback_config,
+        Some(_) | None => &service.spec.update_config,
+    };
+    match config {
+        Some(config) if config.monitor > 0 => Duration::from_nanos(config.monitor),
+        Some(_) | None => STABLE_DEFAULT,
     }
 }
 

@@ -1,15 +1,16 @@
 //! What a release is meant to do. A plan does not change once the release has begun.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
-use shoal_protocol::docker_api::Service;
+use serde::{Deserialize, Serialize};
+use shoal_protocol::docker_api::{DataCopy, Service};
 use shoal_protocol::spec::ServiceSpec;
 use shoal_protocol::value::UpdateState;
 
 /// The services to write, and what the release is judged by.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Plan {
     /// The services in the order of their writes.
     pub steps: Vec<Step>,
@@ -19,16 +20,60 @@ pub struct Plan {
     pub routes: RouteRules,
     /// The names of the secrets that only carry mounted files, such as code. They are no passwords.
     pub sent_files: BTreeSet<String>,
-    /// True if nodes have to pull the images of services that run no task now.
-    pub pulls_images: bool,
+    /// The services that run no task now, so that nodes have to pull their images.
+    pub pulls: Vec<Pull>,
+    /// The services to remove: after a success or, in an undo, after the last write.
+    pub pruned: Vec<Removal>,
+    /// What the release is.
+    pub purpose: Purpose,
+    /// True if updates skip their checks and their watch.
+    pub skips_checks: bool,
+    /// True if the cluster can hold services. Otherwise the driver performs a handover as part of its step's write.
+    pub has_holds: bool,
+    /// See [`crate::conflicts::Deployed::has_exclusion`].
+    pub has_exclusion: bool,
     /// True if the release ends with its last write.
     pub is_detached: bool,
     /// The user's limit for all services to converge.
     pub timeout: Option<Duration>,
+    /// Total time for which the cluster may be out of reach; `None` if the driver is part of it.
+    pub outage_max: Option<Duration>,
+    /// In an undo, the previous specs that have got a new password. A later undo or rollback has to return to these.
+    pub rebased: BTreeMap<String, ServiceSpec>,
+}
+
+/// The kind of a release.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Purpose {
+    /// `shoal stack deploy`.
+    #[default]
+    Deployment,
+    /// `shoal stack rollback`.
+    Rollback,
+    /// The undo of either.
+    Undo,
+}
+
+/// An image that nodes have to pull while its login is valid.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Pull {
+    /// The name of its service.
+    pub service: String,
+    /// False if a node has the image already, as after `docker load`. The others may then be unable to get it.
+    pub is_required: bool,
+}
+
+/// A service to remove.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Removal {
+    /// Its name.
+    pub name: String,
+    /// Its identifier.
+    pub id: String,
 }
 
 /// What happens to one service.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Step {
     /// The spec that the service has afterwards.
     pub spec: ServiceSpec,
@@ -40,10 +85,44 @@ pub struct Step {
     pub dependencies: Vec<Dependency>,
     /// True if another service waits for this one to complete. Only that wait judges it.
     pub is_migration: bool,
+    /// What it takes over from other services.
+    pub handover: Handover,
+}
+
+/// What has to happen to other services before a step is written.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Handover {
+    /// The names of the services that have to stop, as this one takes over or copies their data.
+    pub stops: Vec<String>,
+    /// Pruned services that are removed with the write, as this one takes over their ports, routes or data.
+    pub replaces: Vec<Removal>,
+    /// The names of the services of later steps whose routes this one takes over.
+    pub takes_routes_of: Vec<String>,
+    /// The data that is copied once its writers have stopped.
+    pub copies: Vec<DataCopy>,
+}
+
+impl Handover {
+    /// Returns true if the step is an ordinary write.
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// Returns the names of the services that have to stop. One whose data is migrated names itself.
+    pub fn stopped(&self) -> impl Iterator<Item = &str> {
+        let replaced = self.replaces.iter().map(|removal| &removal.name);
+        self.stops.iter().chain(replaced).map(String::as_str)
+    }
+
+    /// Returns the names of all services that give something up.
+    pub fn partners(&self) -> impl Iterator<Item = &str> {
+        let with_routes = self.takes_routes_of.iter().map(String::as_str);
+        self.stopped().chain(with_routes)
+    }
 }
 
 /// The kind of a step's write.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
     /// There is no write.
     #[default]
@@ -69,7 +148,7 @@ impl Change {
 }
 
 /// A condition for the write of a step.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Dependency {
     /// The name of a service. Unless an earlier step has it, nothing is waited for.
     pub service: String,
@@ -80,7 +159,7 @@ pub struct Dependency {
 }
 
 /// What a service needs of a dependency. It is displayed as a verb.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Need {
     /// Its tasks have started.
     Started,
@@ -104,7 +183,7 @@ impl fmt::Display for Need {
 }
 
 /// A service that the release changes, or that an unfinished release before it has changed.
-#[derive(Debug, Clone, Default, PartialEq)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Member {
     /// Its name.
     pub name: String,
@@ -115,7 +194,7 @@ pub struct Member {
 }
 
 /// What happens to a service if its release fails.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OnFailure {
     /// It returns, as its user has asked.
     Return,
@@ -133,10 +212,12 @@ pub enum OnFailure {
 }
 
 /// Which routes have to work after a release.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RouteRules {
     /// The names of the routes that worked before it, whichever service has them now.
     pub worked: BTreeSet<String>,
+    /// The status that such a route had, if it must not lose its page.
+    pub statuses: BTreeMap<String, u16>,
     /// The services whose routes have to work even if they did not before. Nothing else would show that a new version
     /// works.
     pub sites: BTreeSet<String>,
@@ -147,7 +228,7 @@ pub struct RouteRules {
 }
 
 /// The change that was requested for a service.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Intent {
     /// An update to a new spec, which fails by being rolled back.
     Update,

@@ -1,15 +1,14 @@
-//! A write or a pull until it has a final response. After a conflict or a lost response, it is repeated.
+//! An operation until it has a final response. After a conflict or a lost response, it is repeated.
 
 use std::time::Duration;
 
 use shoal_protocol::Time;
 
-use crate::action::{Action, Outcome, Response};
+use crate::action::{Operation, Outcome, Response};
 use crate::monitor::Monitor;
 use crate::plan::Plan;
 use crate::slots::Services;
 use crate::write::{ServiceWrite, is_overtaken};
-use crate::written::Written;
 
 /// Time for which one request is repeated.
 const REPEAT_MAX: Duration = Duration::from_secs(5 * 60);
@@ -17,34 +16,29 @@ const REPEAT_MAX: Duration = Duration::from_secs(5 * 60);
 /// A request of the driver.
 #[derive(Debug, Clone)]
 pub(crate) struct Request {
-    /// The last attempt to write a step, and the step's monitor; `None` for the pull.
-    write: Option<(ServiceWrite, Monitor)>,
+    /// The last attempt.
+    pub(crate) operation: Operation,
+    /// The monitor of the step that a write belongs to.
+    pub(crate) monitor: Option<Monitor>,
     began: Time,
     response: Option<Response>,
-    /// The first attempt whose response was lost.
-    in_doubt: Option<ServiceWrite>,
+    /// The first attempt of a write whose response was lost.
+    in_doubt: Option<Box<ServiceWrite>>,
 }
 
 /// What has become of a request.
 pub(crate) enum Settled {
-    Written(Box<Written>),
-    Pulled,
-    Repeat(Action),
+    Done,
+    Repeat,
     Refused(String),
     Abandoned(Outcome),
 }
 
 impl Request {
-    pub(crate) fn write(write: ServiceWrite, monitor: Monitor, now: Time) -> Self {
+    pub(crate) fn new(operation: Operation, monitor: Option<Monitor>, now: Time) -> Self {
         Self {
-            write: Some((write, monitor)),
-            ..Self::pull(now)
-        }
-    }
-
-    pub(crate) fn pull(now: Time) -> Self {
-        Self {
-            write: None,
+            operation,
+            monitor,
             began: now,
             response: None,
             in_doubt: None,
@@ -52,8 +46,8 @@ impl Request {
     }
 
     pub(crate) fn on_response(&mut self, response: &Response) {
-        if *response == Response::InDoubt && self.in_doubt.is_none() {
-            self.in_doubt = self.write.as_ref().map(|(write, _)| write.clone());
+        if let (Response::InDoubt, Operation::Write(write)) = (response, &self.operation) {
+            self.in_doubt.get_or_insert_with(|| write.clone());
         }
         self.response = Some(response.clone());
     }
@@ -61,45 +55,35 @@ impl Request {
     /// Decides from the last response, and from the state of the services after it.
     pub(crate) fn settle(&mut self, plan: &Plan, services: &Services<'_>, now: Time) -> Settled {
         let response = self.response.take();
-        let is_overdue = now >= self.began + REPEAT_MAX;
-        let Some((write, monitor)) = &mut self.write else {
-            return match response {
-                Some(Response::Done) => Settled::Pulled,
-                Some(Response::Refused(message)) => Settled::Refused(message),
-                _ if is_overdue => Settled::Abandoned(Outcome::Unknown),
-                Some(Response::Conflict | Response::InDoubt) | None => {
-                    Settled::Repeat(Action::PullImages)
-                }
-            };
-        };
-
-        let step = &plan.steps[write.step];
-        let name = &step.spec.name;
-        let service = services.get(name.as_str()).copied();
-        if let (Some(lost), Some(service)) = (&self.in_doubt, service)
+        if let Some(lost) = &self.in_doubt
+            && let step = &plan.steps[lost.step]
+            && let Some(service) = services.get(step.spec.name.as_str())
             && lost.has_happened(step, service)
         {
             tracing::info!(
-                service = name,
+                service = step.spec.name,
                 "a write has happened whose response was lost"
             );
-            return Settled::Written(Box::new(Written::new(lost, monitor.clone(), now)));
+            self.operation = Operation::Write(lost.clone());
+            return Settled::Done;
         }
 
         match response {
-            Some(Response::Done) => {
-                Settled::Written(Box::new(Written::new(write, monitor.clone(), now)))
-            }
-            Some(Response::Refused(message)) => Settled::Refused(message),
-            _ if is_overdue => Settled::Abandoned(Outcome::Unknown),
-            _ if is_overtaken(step, false, service) => {
-                Settled::Abandoned(Outcome::Overtaken(name.clone()))
-            }
-            Some(Response::Conflict | Response::InDoubt) | None => {
-                tracing::debug!(service = name, ?response, "a write has to be repeated");
-                *write = ServiceWrite::new(write.step, step, service);
-                Settled::Repeat(Action::Write(write.clone()))
-            }
+            Some(Response::Done) => return Settled::Done,
+            Some(Response::Refused(message)) => return Settled::Refused(message),
+            Some(Response::Conflict | Response::InDoubt) | None => {}
         }
+        if now >= self.began + REPEAT_MAX {
+            return Settled::Abandoned(Outcome::Unknown);
+        }
+        if let Operation::Write(write) = &self.operation
+            && let step = &plan.steps[write.step]
+            && is_overtaken(step, false, services.get(step.spec.name.as_str()).copied())
+        {
+            return Settled::Abandoned(Outcome::Overtaken(step.spec.name.clone()));
+        }
+
+        tracing::debug!(?response, "a request has to be repeated");
+        Settled::Repeat
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use shoal_protocol::Time;
 use shoal_protocol::docker_api::ServiceState;
-use shoal_protocol::http::{CheckResult, labels};
+use shoal_protocol::http::{CheckRequest, CheckResult, labels};
 use shoal_protocol::spec::{STOP_GRACE_NANOS_DEFAULT, ServiceSpec};
 
 use crate::deadline::GRACE_FOR_NODE;
@@ -55,12 +55,25 @@ impl Route {
 }
 
 /// One request for the check path of a route.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Check {
     /// The time at which it was sent.
     pub began: Time,
     /// What it has shown.
     pub outcome: CheckOutcome,
+    /// The last result that any check of the route had, for users.
+    pub result: Option<CheckResult>,
+}
+
+impl Check {
+    /// Returns the check that has this `result`, if it has one. `last` is the check of the same route before it.
+    pub fn new(began: Time, result: Option<CheckResult>, last: Option<Self>) -> Self {
+        Self {
+            began,
+            outcome: CheckOutcome::of(result.as_ref()),
+            result: result.or(last.and_then(|last| last.result)),
+        }
+    }
 }
 
 /// What a check has shown.
@@ -91,6 +104,15 @@ impl CheckOutcome {
 }
 
 impl RouteRules {
+    /// Returns the request that checks a route.
+    pub fn request(&self, route: &Route) -> CheckRequest {
+        CheckRequest {
+            host: route.host.clone(),
+            path: route.path.clone(),
+            earlier: self.statuses.get(&route.name()).copied(),
+        }
+    }
+
     fn requires(&self, route: &Route) -> bool {
         !self.exempt.contains(&route.service)
             && (self.worked.contains(&route.name()) || self.sites.contains(&route.service))

@@ -12,6 +12,7 @@ use shoal_protocol::{TaskState, Time};
 use crate::*;
 
 mod dependencies;
+mod executor;
 mod routes;
 mod services;
 mod undo;
@@ -90,6 +91,7 @@ impl World {
     /// Returns a cluster in which each service runs, and a plan that keeps them all.
     fn new(specs: &[ServiceSpec]) -> Self {
         let services = specs.iter().map(|spec| ServiceState {
+            id: spec.name.clone(),
             index: 1,
             spec: spec.clone(),
             tasks: vec![task("old", TaskState::Running)],
@@ -104,6 +106,7 @@ impl World {
 
         let mut plan = Plan {
             steps: steps.collect(),
+            outage_max: Some(Duration::from_secs(5 * 60)),
             ..Plan::default()
         };
         plan.routes.worked.insert(SITE.to_owned());
@@ -181,6 +184,7 @@ impl World {
         let check = Check {
             began: self.now,
             outcome: self.route,
+            result: None,
         };
         let response = self.response.take();
         let observed = Observed {
@@ -192,13 +196,12 @@ impl World {
     }
 
     fn write(&mut self, write: &ServiceWrite) {
-        let mut spec = self.plan.steps[write.step].spec.clone();
-        write.keep_replicas(&mut spec);
+        let spec = write.edit.spec.clone();
         self.written.push(spec.name.clone());
         self.response = Some(Response::Done);
 
         let service = self.service(&spec.name);
-        assert_eq!(write.index, Some(service.index));
+        assert_eq!(write.edit.index(), Some(service.index));
         service.index += 1;
         service.update = (!spec.is_migration()).then_some(UpdateState::Updating);
         service.spec = spec;
@@ -214,8 +217,8 @@ impl World {
         for _ in 0..seconds {
             action = self.step();
             match &action {
-                Action::Write(write) => self.write(write),
-                Action::PullImages => self.response = Some(Response::Done),
+                Action::Perform(Operation::Write(write)) => self.write(write),
+                Action::Perform(_) => self.response = Some(Response::Done),
                 Action::Wait(_) => {}
                 Action::Undo(..) | Action::Finish(_) => break,
             }

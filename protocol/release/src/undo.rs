@@ -3,11 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use serde::{Deserialize, Serialize};
 use shoal_protocol::docker_api::ServiceState;
 use shoal_protocol::spec::{SecretReference, ServiceSpec};
 use shoal_protocol::value::UpdateState;
 
-use crate::plan::{Member, OnFailure, Plan, RouteRules, Step};
+use crate::plan::{Member, OnFailure, Plan, Purpose, RouteRules};
+use crate::returns;
 use crate::slots::Services;
 use crate::version::replicas;
 
@@ -29,7 +31,7 @@ pub struct Undo {
 }
 
 /// Why a service keeps its new version.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Stay {
     /// It may have converted its data.
     HasData,
@@ -67,7 +69,7 @@ impl OnFailure {
 }
 
 /// A password that a staying service has replaced.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplacedSecret {
     /// The name of the new secret, or of the variable.
     pub name: String,
@@ -225,13 +227,24 @@ fn variable<'a>(spec: &'a ServiceSpec, name: &str) -> Option<&'a str> {
 }
 
 impl Undo {
-    /// Returns the plan that carries the undo out, with the `steps` that write the returning services.
-    pub fn plan(&self, steps: Vec<Step>) -> Plan {
+    /// Returns the plan that carries out this undo of the `failed` plan. `services` are those of the stack now.
+    pub fn plan(&self, failed: &Plan, services: &[ServiceState]) -> Plan {
+        let (steps, pruned) = returns::plan(&self.returning, services, failed.has_exclusion);
         Plan {
             steps,
+            pruned,
             members: self.fallback.clone(),
-            routes: self.routes.clone(),
-            ..Plan::default()
+            routes: RouteRules {
+                statuses: failed.routes.statuses.clone(),
+                ..self.routes.clone()
+            },
+            sent_files: failed.sent_files.clone(),
+            pulls: Vec::new(),
+            purpose: Purpose::Undo,
+            // The previous version has passed its checks before. Clusters that have holds can skip them.
+            skips_checks: failed.has_holds,
+            rebased: self.rebased.clone(),
+            ..*failed
         }
     }
 

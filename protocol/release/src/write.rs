@@ -7,24 +7,64 @@ use shoal_protocol::spec::ServiceSpec;
 use shoal_protocol::value::UpdateState;
 
 use crate::failure::Cause;
-use crate::plan::{Change, Intent, Step};
+use crate::plan::{Change, Intent, Removal, Step};
 use crate::version::{is_same_version, replicas};
 
 /// A write that the driver has to make.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq)]
 pub struct ServiceWrite {
     /// The position of its step in the plan.
     pub step: usize,
-    /// How to write it. This differs from the plan's if the service's previous spec is no longer the planned one.
-    pub change: Change,
-    /// The index that the service must still have; `None` for a new service.
-    pub index: Option<u64>,
-    /// The number of replicas to write instead of the planned one, because the service was scaled meanwhile.
-    pub replicas: Option<u64>,
+    /// The change of the step's own service.
+    pub edit: Edit,
+    /// What else takes effect with it.
+    pub context: Context,
     /// The failures of optional dependencies, despite which it is written.
     pub ignored: Vec<Cause>,
     /// True if the service has the new spec already, as after a handover, so that its index may stay.
     pub(crate) is_visible: bool,
+}
+
+/// The change of one service.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Edit {
+    /// How to write it. This differs from the plan's if the service's previous spec is no longer the planned one.
+    pub change: Change,
+    /// The identifier of the service, and the index that it must still have; `None` for a new service.
+    pub target: Option<(String, u64)>,
+    /// Its spec, with the replicas that a user has chosen since the plan was made.
+    pub spec: ServiceSpec,
+}
+
+/// The part of a write that concerns a handover.
+#[derive(Debug, Clone, PartialEq)]
+pub enum Context {
+    /// There is none.
+    Alone,
+    /// Other services change in the same write.
+    Group(Group),
+    /// An earlier group has written the service. Ending its hold lets its update begin.
+    Deferred,
+}
+
+/// The changes of the services that give something up.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct Group {
+    /// The identifiers of the services that must still be held.
+    pub held: Vec<String>,
+    /// The services that are removed, each with the index that it must still have.
+    pub removed: Vec<(Removal, u64)>,
+    /// The services that have left the file, and stay without tasks.
+    pub stopped: Vec<Edit>,
+    /// The services of later steps. They stay held until their turn.
+    pub deferred: Vec<Edit>,
+}
+
+impl Edit {
+    /// Returns the index that the service must still have; `None` for a new service.
+    pub fn index(&self) -> Option<u64> {
+        self.target.as_ref().map(|(_, index)| *index)
+    }
 }
 
 impl ServiceWrite {
@@ -32,9 +72,12 @@ impl ServiceWrite {
     pub(crate) fn new(position: usize, step: &Step, service: Option<&ServiceState>) -> Self {
         let mut write = Self {
             step: position,
-            change: step.change,
-            index: None,
-            replicas: None,
+            edit: Edit {
+                change: step.change,
+                target: None,
+                spec: step.spec.clone(),
+            },
+            context: Context::Alone,
             ignored: Vec::new(),
             is_visible: !step.change.has_new_spec(),
         };
@@ -42,11 +85,16 @@ impl ServiceWrite {
             return write;
         };
 
-        write.index = Some(service.index);
+        let edit = &mut write.edit;
+        edit.target = Some((service.id.clone(), service.index));
         write.is_visible |= service.index != *planned && is_applied(&step.spec, service);
-        write.replicas = replicas(&service.spec).filter(|now| Some(*now) != replicas(before));
-        if write.change == Change::Rollback && service.index != *planned {
-            write.change = if write.is_visible {
+        if let Some(replicated) = &mut edit.spec.mode.replicated
+            && replicas(&service.spec) != replicas(before)
+        {
+            replicated.replicas = replicas(&service.spec).or(replicated.replicas);
+        }
+        if edit.change == Change::Rollback && service.index != *planned {
+            edit.change = if write.is_visible {
                 Change::Keep
             } else {
                 Change::Update
@@ -55,18 +103,11 @@ impl ServiceWrite {
         write
     }
 
-    /// Gives the spec to write the replicas that a user has chosen since the plan was made.
-    pub fn keep_replicas(&self, spec: &mut ServiceSpec) {
-        if let (Some(replicated), Some(_)) = (&mut spec.mode.replicated, self.replicas) {
-            replicated.replicas = self.replicas;
-        }
-    }
-
     /// Returns what the write asks of a service in this state.
     pub(crate) fn intent(&self, service: Option<&ServiceState>) -> Intent {
         let is_updating =
             service.is_some_and(|service| service.update == Some(UpdateState::Updating));
-        match self.change {
+        match self.edit.change {
             Change::Create | Change::Update => Intent::Update,
             // The release continues an update that an earlier one has written.
             Change::Keep | Change::Refresh if is_updating => Intent::Update,
@@ -78,7 +119,7 @@ impl ServiceWrite {
     /// Returns true if a service shows that this write has happened, although its response was lost.
     pub(crate) fn has_happened(&self, step: &Step, service: &ServiceState) -> bool {
         // The cluster may have rolled it back already.
-        Some(service.index) > self.index
+        Some(service.index) > self.edit.index()
             && (is_applied(&step.spec, service) || is_rolled_back(service))
     }
 }

@@ -1,5 +1,6 @@
 //! A step after its write: waits until the observing node shows the write, and then judges the service.
 
+use serde::{Deserialize, Serialize};
 use shoal_protocol::Time;
 use shoal_protocol::docker_api::ServiceState;
 
@@ -9,11 +10,15 @@ use crate::monitor::{Monitor, Verdict};
 use crate::write::ServiceWrite;
 
 /// A step that is written.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Written {
     pub(crate) monitor: Monitor,
+    /// The index that the service had when its write was first observed. Tasks of the new version have it too.
+    pub(crate) index: Option<u64>,
+    #[serde(skip)]
     deadline: Deadline,
-    /// The time of the write, and the index that it replaced, until an observation shows it.
+    /// The time of the write, and the index that it replaced, until an observation shows it. A lease holder has all writes.
+    #[serde(skip)]
     unseen: Option<(Time, Option<u64>)>,
 }
 
@@ -21,8 +26,9 @@ impl Written {
     pub(crate) fn new(write: &ServiceWrite, monitor: Monitor, now: Time) -> Self {
         Self {
             monitor,
+            index: None,
             deadline: Deadline::default(),
-            unseen: (!write.is_visible).then_some((now, write.index)),
+            unseen: (!write.is_visible).then_some((now, write.edit.index())),
         }
     }
 
@@ -30,6 +36,9 @@ impl Written {
     pub(crate) fn note_index(&mut self, service: Option<&ServiceState>) {
         let index = service.map(|service| service.index);
         self.unseen.take_if(|(_, replaced)| index > *replaced);
+        if self.is_seen() {
+            self.index = self.index.or(index);
+        }
     }
 
     pub(crate) fn is_seen(&self) -> bool {

@@ -30,6 +30,10 @@ pub struct ServiceState {
     pub index: u64,
     /// Its spec as clients see it.
     pub spec: ServiceSpec,
+    /// What the tag of its image was resolved to, which that spec does not show.
+    pub resolved_images: Vec<String>,
+    /// The spec that a rollback of this service alone restores, with its resolved images.
+    pub previous_spec: Option<ServiceSpec>,
     /// State of its last update; `None` if that has not begun, or replaces no task.
     pub update: Option<UpdateState>,
     /// The message of that update, for users.
@@ -86,6 +90,16 @@ pub enum Blocker {
     NotListening,
     /// Its node is down, silent or has only just returned, so its last report may be out of date.
     StaleReport,
+}
+
+impl ServiceState {
+    /// Returns its spec with the resolved images, so that writing it again replaces no task.
+    pub fn full_spec(&self) -> ServiceSpec {
+        let mut spec = self.spec.clone();
+        let container = &mut spec.task_template.container_spec;
+        container.resolved_images.clone_from(&self.resolved_images);
+        spec
+    }
 }
 
 impl TaskSummary {

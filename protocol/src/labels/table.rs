@@ -125,6 +125,27 @@ pub const LOCK_SUPERSEDED: Label = internal(
     "on the lock of a stack: a newer command is taking it",
 );
 
+/// Marks the lock of a client that submits its release to the cluster. See [`crate::stack::PHASE_BUILDING`].
+pub const LOCK_PHASE: Label = internal(
+    "shoal.stack.phase",
+    Place::File,
+    "on the lock of a stack: its holder is `building` or `planning`, and will submit a release",
+);
+
+/// Has the result of the last entry in a stack's history.
+pub const RESULT: Label = internal(
+    "shoal.stack.result",
+    Place::File,
+    "the result of the command of that entry",
+);
+
+/// Marks a rollback record whose deployment has not succeeded.
+pub const UNFINISHED: Label = internal(
+    "shoal.stack.unfinished",
+    Place::File,
+    "the deployment of that record has not succeeded",
+);
+
 /// Marks a secret that was made from a mounted file.
 pub const SOURCE: Label = internal(
     "shoal.stack.source",
@@ -164,7 +185,7 @@ pub const REVISION: Label = internal(
 pub const REFUSED: Label = internal(
     "shoal.stack.refused",
     Place::File,
-    "on a rollback record: a registry has denied the deployment after it",
+    "on a rollback record: the deployment after it has failed before it changed a service",
 );
 
 /// See [`crate::spec::standby`].
@@ -430,21 +451,14 @@ pub const ALL: &[Label] = &[
     ),
     VERSION_OF,
     ROLLBACK,
-    internal(
-        "shoal.stack.unfinished",
-        Place::File,
-        "the deployment of that record has not succeeded",
-    ),
+    UNFINISHED,
     HISTORY,
-    internal(
-        "shoal.stack.result",
-        Place::File,
-        "the result of the command of that entry",
-    ),
+    RESULT,
     REVISION,
     LOCKED_BY,
     LOCK_WAITS_FOR,
     LOCK_SUPERSEDED,
+    LOCK_PHASE,
     REFUSED,
 ];
 

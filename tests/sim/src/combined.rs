@@ -20,10 +20,12 @@ use crate::host::Host;
 use crate::{Invariant, Options, Report, Sim, Situation, pick};
 
 mod bugs;
+mod client;
 mod data;
-mod driver;
 mod faults;
+mod holders;
 mod ingress;
+pub(crate) mod interruptions;
 mod migrations;
 mod oracle;
 mod plans;
@@ -106,7 +108,7 @@ struct World {
 }
 
 pub(crate) fn run(options: Options) -> Report {
-    let mut world = World::new(options);
+    let mut world = World::new(options, |_| {});
     let mut is_healthy = world.recover();
     for _ in 0..ROUNDS {
         is_healthy = is_healthy && world.run_round();
@@ -118,7 +120,7 @@ pub(crate) fn run(options: Options) -> Report {
 }
 
 impl World {
-    fn new(options: Options) -> Self {
+    fn new(options: Options, change: impl FnOnce(&mut Stack)) -> Self {
         let mut random = StdRng::seed_from_u64(options.seed ^ 0xa11);
         let mut sim = Sim::new(Options {
             managers: options.nodes,
@@ -126,7 +128,9 @@ impl World {
         });
         sim.request_default_settings();
 
-        let releases = Releases::new(&mut sim, Stack::draw(&mut random));
+        let mut stack = Stack::draw(&mut random);
+        change(&mut stack);
+        let releases = Releases::new(&mut sim, stack);
         let databases = Databases::new(&mut sim);
         Self {
             sim,
@@ -198,12 +202,21 @@ impl World {
 
     /// Lets one second pass.
     fn step(&mut self) {
+        self.step_with(|_, _, _| {});
+    }
+
+    /// The same, with a call after each step that the holder of the catalog lease sends. It gets the holder's host.
+    fn step_with(&mut self, mut on_step: impl FnMut(&mut Sim, &mut ActiveFaults, usize)) {
         self.faults.step(&mut self.sim);
         self.ingress.step(&mut self.sim, &self.releases.visitors);
         self.sim.step_checks();
         for _ in 0..2 {
             self.sim.step_volumes();
-            self.sim.run_for(Duration::from_millis(500));
+            let end = self.sim.now + Duration::from_millis(500);
+            self.releases.run_holders(&mut self.sim, end, |sim, host| {
+                on_step(sim, &mut self.faults, host)
+            });
+            self.sim.run_for(end.since(self.sim.now));
         }
 
         self.databases.step(&mut self.sim);

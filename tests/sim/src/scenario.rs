@@ -20,6 +20,8 @@ pub enum Scenario {
     Cuts,
     /// A database fails over again and again
     Failovers,
+    /// A release is repeated, and its lease holder or the next client dies after each step in turn
+    Interruptions,
     /// A random operator works with a database's services, volumes and nodes while machines fail
     Operator,
     /// A tenth of the nodes lose their power at once
@@ -39,7 +41,7 @@ impl Scenario {
     pub fn options(self, seed: u64) -> Options {
         let nodes = match self {
             Self::Clocks | Self::Upgrades => 3 + seed % 4,
-            Self::Combined => 3,
+            Self::Combined | Self::Interruptions => 3,
             Self::Cuts | Self::Rivals => 3 + seed % 5,
             Self::Failovers | Self::Operator => operator::MACHINES as u64,
             Self::Outage => 40,
@@ -56,6 +58,7 @@ impl Scenario {
             Self::Combined => combined::run(options),
             Self::Cuts => cuts::run(options),
             Self::Failovers => operator::run_failovers(options),
+            Self::Interruptions => combined::interruptions::run(options),
             Self::Operator => operator::run(options),
             Self::Outage => outage::run(options),
             Self::Peers => peers::run(options),
@@ -72,6 +75,7 @@ impl Scenario {
             Self::Combined => combined::REQUIRED,
             Self::Cuts => cuts::REQUIRED,
             Self::Failovers => operator::REQUIRED_OF_FAILOVERS,
+            Self::Interruptions => combined::interruptions::REQUIRED,
             Self::Operator => operator::REQUIRED,
             Self::Outage => outage::REQUIRED,
             Self::Peers => peers::REQUIRED,

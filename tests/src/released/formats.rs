@@ -9,6 +9,7 @@ use shoal_protocol::lineage::Lineage;
 use shoal_protocol::message::PeerMessage;
 use shoal_protocol::object::Object;
 use shoal_protocol::record::{SlotName, Stamp};
+use shoal_protocol::stack::StackRecord;
 use shoal_protocol::tls::TlsRecord;
 use shoal_protocol::value::{
     Claim, ClusterObject, NodeObject, NodeStatus, Progress, RequestLog, SCHEMA, ServiceObject,
@@ -101,6 +102,16 @@ pub fn all() -> Result<Vec<String>> {
     record(&mut lines, |_| Key::volume("db"), Value::Volume)?;
     record(&mut lines, |_| Key::LEVEL, Value::Level)?;
     record(&mut lines, |_| Key::ALERTS, Value::Alerts)?;
+    record(
+        &mut lines,
+        |stack: &StackRecord| Key::stack(&stack.name),
+        Value::Stack,
+    )?;
+    record(
+        &mut lines,
+        |_| Key::release_plan("shop"),
+        Value::ReleasePlan,
+    )?;
     record(&mut lines, TlsRecord::key, Value::Tls)?;
     record(&mut lines, |_| Key::provisional(node), Value::Provisional)?;
     let template = |json: &String| Key::template(service, TemplateRef::hash_of(json));

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
-use shoal_protocol::docker_api::NodeDisk;
+use shoal_protocol::docker_api::{NodeDisk, ReleaseStatus};
 use shoal_protocol::natural_sort::sort_by_name;
 use shoal_protocol::status::{NodeReport, StatusReport, UnderReplicatedService};
 use shoal_protocol::units::human_size;
@@ -133,6 +133,7 @@ fn render(status: &StatusReport) -> String {
     text.push_str(&route::ls::summary(&status.routes));
     text.push_str(&service_table(status));
     text.push_str(&volume::standby_table(&status.standbys));
+    text.push_str(&release_table(&status.releases));
 
     for warning in &status.warnings {
         text.push_str(&format!("WARNING: {warning}\n"));
@@ -141,6 +142,24 @@ fn render(status: &StatusReport) -> String {
         text.push_str(&format!("Note: {note}\n"));
     }
     table::printable(&text)
+}
+
+/// Lists the releases that are running or have failed; empty if there are none.
+fn release_table(releases: &[ReleaseStatus]) -> String {
+    if releases.is_empty() {
+        return String::new();
+    }
+    let rows = releases.iter().map(|release| {
+        [
+            release.stack.clone(),
+            release.revision.to_string(),
+            release.detail(),
+        ]
+    });
+    format!(
+        "\n{}\n",
+        table::render(["STACK", "REVISION", "RELEASE"], &Vec::from_iter(rows))
+    )
 }
 
 fn overview(status: &StatusReport) -> String {

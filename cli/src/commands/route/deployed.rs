@@ -7,9 +7,10 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use futures::{StreamExt, stream};
+use shoal_protocol::docker_api::ServiceStates;
 use shoal_protocol::http::{CheckRequest, CheckResult, RouteStatus, TlsMode};
 use shoal_protocol::spec::ServiceSpec;
-use shoal_release::{Check, CheckOutcome, Route};
+use shoal_release::{Check, CheckOutcome, Route, RouteRules};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
@@ -46,8 +47,9 @@ impl Baseline {
     ) -> Result<Self, CliError> {
         let mut results = stream::iter(specs.flat_map(Route::of))
             .map(async |route| {
+                let request = RouteRules::default().request(&route);
                 let result =
-                    through_outage(OUTAGE_MAX, async || request(client, &route, None).await).await;
+                    through_outage(OUTAGE_MAX, async || check(client, &request).await).await;
                 (route.name(), result)
             })
             .buffer_unordered(CHECKS_MAX);
@@ -85,31 +87,26 @@ impl Baseline {
     }
 }
 
-/// Keeps checking the routes of a stack.
+/// Keeps checking the routes of a stack whose release the client drives.
 pub(crate) struct Checker<'a> {
     client: &'a Client,
-    baseline: Baseline,
     clock: Clock,
-    routes: RefCell<Vec<Route>>,
-    /// The last check of each route by its name, and the last result that any check had.
-    results: RefCell<BTreeMap<String, (Check, Option<CheckResult>)>>,
+    /// The request for each route, by its name.
+    requests: RefCell<BTreeMap<String, CheckRequest>>,
+    /// The last check of each.
+    checks: RefCell<BTreeMap<String, Check>>,
     is_hurried: Notify,
 }
 
 impl<'a> Checker<'a> {
-    pub(crate) fn new(client: &'a Client, baseline: Baseline) -> Self {
+    pub(crate) fn new(client: &'a Client) -> Self {
         Self {
             client,
-            baseline,
             clock: Clock::start(),
-            routes: RefCell::default(),
-            results: RefCell::default(),
+            requests: RefCell::default(),
+            checks: RefCell::default(),
             is_hurried: Notify::new(),
         }
-    }
-
-    pub(crate) fn baseline(&self) -> &Baseline {
-        &self.baseline
     }
 
     /// Returns the clock by which checks are dated.
@@ -117,9 +114,9 @@ impl<'a> Checker<'a> {
         self.clock
     }
 
-    /// Sets the services whose routes are checked.
-    pub(crate) fn follow<'s>(&self, specs: impl Iterator<Item = &'s ServiceSpec>) {
-        self.routes.replace(specs.flat_map(Route::of).collect());
+    /// Sets the routes to check.
+    pub(crate) fn follow(&self, requests: BTreeMap<String, CheckRequest>) {
+        self.requests.replace(requests);
     }
 
     /// Begins the next round without a pause.
@@ -128,83 +125,67 @@ impl<'a> Checker<'a> {
     }
 
     pub(crate) fn checks(&self) -> BTreeMap<String, Check> {
-        let results = self.results.borrow();
-        results
-            .iter()
-            .map(|(name, (check, _))| (name.clone(), *check))
-            .collect()
+        self.checks.borrow().clone()
     }
 
     pub(crate) async fn run(&self) -> Infallible {
         loop {
-            self.check_once().await;
+            let requests = self.requests.borrow().clone();
+            let round =
+                stream::iter(requests).for_each_concurrent(CHECKS_MAX, async |(name, request)| {
+                    let began = self.clock.now();
+                    let result = check(self.client, &request).await.ok();
+
+                    let mut checks = self.checks.borrow_mut();
+                    let check = Check::new(began, result, checks.remove(&name));
+                    checks.insert(name, check);
+                });
+            round.await;
             let _ = timeout(INTERVAL, self.is_hurried.notified()).await;
-        }
-    }
-
-    /// Checks each route once.
-    pub(crate) async fn check_once(&self) {
-        let routes = self.routes.borrow().clone();
-        let checks = stream::iter(routes).for_each_concurrent(CHECKS_MAX, async |route| {
-            let name = route.name();
-            let earlier = self.baseline.statuses.get(&name).copied().flatten();
-            let began = self.clock.now();
-            let result = request(self.client, &route, earlier).await.ok();
-
-            let check = Check {
-                began,
-                outcome: CheckOutcome::of(result.as_ref()),
-            };
-            let mut results = self.results.borrow_mut();
-            let last = results.remove(&name).and_then(|(_, result)| result);
-            results.insert(name, (check, result.or(last)));
-        });
-        checks.await;
-    }
-
-    /// Prints the routes to stderr. If `is_quiet`, prints only those whose application fails.
-    pub(crate) async fn print(&self, is_quiet: bool) {
-        let routes = self.routes.borrow().clone();
-        if routes.is_empty() {
-            return;
-        }
-
-        // An older daemon has no routes.
-        let mut all = ls::fetch(self.client).await.unwrap_or_default();
-        all.retain(|status| routes.iter().any(|route| route.service == status.service));
-        if !is_quiet {
-            if !is_for_people() {
-                eprint!("{}", ls::summary(&all));
-            }
-            ls::warn(&all);
-        }
-
-        let results = self.results.borrow();
-        let lines = all.iter().enumerate().filter_map(|(position, route)| {
-            let result = results
-                .get(&route.name())
-                .and_then(|(_, result)| result.as_ref());
-            let is_shown =
-                !is_quiet && position < SUMMARY_MAX || result.and_then(failure).is_some();
-            is_shown.then(|| describe(route, result))
-        });
-        for line in lines.take(2 * SUMMARY_MAX) {
-            eprintln!("{}", printable(&line));
         }
     }
 }
 
-async fn request(
+/// Prints the routes of a stack to stderr, with the `results` of their checks. If `is_quiet`, prints only those whose
+/// application fails.
+pub(crate) async fn print(
     client: &Client,
-    route: &Route,
-    earlier: Option<u16>,
-) -> Result<CheckResult, CliError> {
-    let request = CheckRequest {
-        host: route.host.clone(),
-        path: route.path.clone(),
-        earlier,
-    };
-    client.post("/shoal/routes/check", &request).await
+    states: &ServiceStates,
+    results: &BTreeMap<String, CheckResult>,
+    is_quiet: bool,
+) {
+    let routes = Vec::from_iter(
+        states
+            .services
+            .iter()
+            .flat_map(|service| Route::of(&service.spec)),
+    );
+    if routes.is_empty() {
+        return;
+    }
+
+    // An older daemon has no routes.
+    let mut all = ls::fetch(client).await.unwrap_or_default();
+    all.retain(|status| routes.iter().any(|route| route.service == status.service));
+    if !is_quiet {
+        if !is_for_people() {
+            eprint!("{}", ls::summary(&all));
+        }
+        ls::warn(&all);
+    }
+
+    let lines = all.iter().enumerate().filter_map(|(position, route)| {
+        let result = results.get(&route.name());
+        let is_shown = !is_quiet && position < SUMMARY_MAX || result.and_then(failure).is_some();
+        is_shown.then(|| describe(route, result))
+    });
+    for line in lines.take(2 * SUMMARY_MAX) {
+        eprintln!("{}", printable(&line));
+    }
+}
+
+async fn check(client: &Client, request: &CheckRequest) -> Result<CheckResult, CliError> {
+    client.post("/shoal/routes/check", request).await
 }
 
 fn failure(result: &CheckResult) -> Option<String> {

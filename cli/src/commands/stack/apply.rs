@@ -1,40 +1,43 @@
 //! Executes a plan, or prints it for `--dry-run`.
+//!
+//! The client creates what the services need, and then submits their release. Only a cluster that cannot store the release
+//! leaves it to the client's own driver.
 
+use std::cell::Cell;
 use std::time::Duration;
 
 use shoal_protocol::units::{Nanos, UnitError};
 use shoal_protocol::{Kind, Level};
-use shoal_release::Outcome as Ending;
 
-use self::driver::{Driver, End, OUTAGE_MAX};
 use super::build::Images;
 use super::cluster::Cluster;
 use super::lock::{self, Lock, Purpose};
+use super::narrator::print_line;
 use super::outcome::Outcome;
 use super::plan::{Plan, RecordChange};
-use super::{history, history_record, migrate_data, rollback_record};
+use super::{history, history_record, migrate_data, refusal, rollback_record};
 use crate::client::Client;
-use crate::commands::cluster::node_loss;
-use crate::commands::route::deployed::{Baseline, Checker};
+use crate::commands::route::deployed::Baseline;
 use crate::commands::volume;
 use crate::error::CliError;
-use crate::output::{is_for_people, print, warn};
-use crate::progress::through_outage;
-use crate::table::printable;
+use crate::output::{is_for_people, warn};
 
+mod cleanup;
 mod driver;
 mod handover;
 mod legacy_handover;
 mod objects;
 mod release_plan;
 mod services;
-mod stopped;
-mod undo;
+mod submit;
+
+use submit::Receipt;
+pub(super) use submit::Submitted;
 
 /// Flags of the commands that carry out a plan.
 #[derive(Debug, clap::Args)]
 pub(super) struct ApplyArgs {
-    /// Exit immediately instead of waiting for the stack services to converge
+    /// Exit once the services are written, instead of waiting for the result
     #[arg(short, long, num_args = 0..=1, require_equals = true, default_value = "false", default_missing_value = "true")]
     detach: bool,
     /// Show what would change, and change nothing
@@ -61,10 +64,23 @@ impl ApplyArgs {
         client: &Client,
         stack: &str,
         purpose: Purpose<'_>,
-        work: impl AsyncFnOnce(&Lock<'_>) -> Result<(), CliError>,
-    ) -> Result<(), CliError> {
+        work: impl AsyncFnOnce(&Lock<'_>) -> Result<Option<Submitted>, CliError>,
+    ) -> Result<Option<Submitted>, CliError> {
         let purpose = if self.dry_run { Purpose::Look } else { purpose };
-        lock::hold(client, stack, purpose, self.wait_limit(), work).await
+        let has_changes = Cell::new(false);
+        let result = lock::hold(
+            client,
+            stack,
+            purpose,
+            self.wait_limit(),
+            &has_changes,
+            work,
+        )
+        .await;
+        if result.is_err() && matches!(purpose, Purpose::Deploy(_)) && !has_changes.get() {
+            refusal::mark(client, stack).await;
+        }
+        result
     }
 
     /// Returns how long to wait for another deployment.
@@ -95,8 +111,8 @@ pub(super) struct Executor<'a> {
 }
 
 impl Executor<'_> {
-    /// Executes the plan. A release that fails is undone. After an interruption, the changes so far stay.
-    pub(super) async fn run(&self, images: Images) -> Result<(), CliError> {
+    /// Executes the plan. Returns a receipt if the cluster has taken its release over.
+    pub(super) async fn run(&self, images: Images) -> Result<Option<Receipt>, CliError> {
         if self.args.skip_checks {
             let level = self.cluster.level.unwrap_or(Level::FIRST);
             level
@@ -110,7 +126,8 @@ impl Executor<'_> {
             print_line("nothing to change")?;
         }
         if self.args.dry_run {
-            return lines.iter().try_for_each(|line| print_line(line));
+            lines.iter().try_for_each(|line| print_line(line))?;
+            return Ok(None);
         }
 
         for note in self.plan.describe_notes() {
@@ -127,9 +144,10 @@ impl Executor<'_> {
             self.cluster,
         )
         .await;
-        let checker = Checker::new(self.client, baseline);
-        let (outcome, result) = match self.make_changes(&checker).await {
-            Ok((outcome, error)) => (outcome, error.map_or(Ok(()), Err)),
+        let revision = entry.as_ref().map_or(0, |entry| entry.revision);
+        let (outcome, result) = match self.make_changes(&baseline, revision).await {
+            Ok(Made::Submitted(receipt)) => return Ok(Some(receipt)),
+            Ok(Made::Driven(outcome, result)) => (outcome, result),
             Err(error) => (Outcome::Failed, Err(error)),
         };
 
@@ -139,12 +157,17 @@ impl Executor<'_> {
         {
             entry.finish(self.client, outcome).await;
         }
-        result
+        result.map(|()| None)
     }
 
-    /// Returns true if this command judges the release.
+    /// Returns true if the cluster carries out the release.
+    fn is_submitted(&self) -> bool {
+        self.cluster.has_level(Level::STORED_RELEASES)
+    }
+
+    /// Returns true if the release is judged by its routes, and undone if it fails.
     fn is_checked(&self) -> bool {
-        !self.args.detach && !self.args.skip_checks
+        !self.args.skip_checks && (self.is_submitted() || !self.args.detach)
     }
 
     /// Returns what the routes have to do after the changes.
@@ -167,118 +190,55 @@ impl Executor<'_> {
         Ok(baseline)
     }
 
-    /// Makes the plan's changes and, unless detached, waits for the services. Nothing is pruned before they work.
-    /// Returns the outcome for the history, and the error of a release that has failed.
-    async fn make_changes(
-        &self,
-        checker: &Checker<'_>,
-    ) -> Result<(Outcome, Option<CliError>), CliError> {
+    /// Creates the plan's objects, and then submits or drives its release.
+    async fn make_changes(&self, baseline: &Baseline, revision: u64) -> Result<Made, CliError> {
         // The rollback record is stored before any other change, so that a deployment that fails halfway can be undone.
-        if let RecordChange::Replace(record) = &self.plan.record {
-            if let Some(record) = record {
-                self.create_file(Kind::Config, record).await?;
+        match &self.plan.record {
+            RecordChange::Replace(record) => {
+                if let Some(record) = record {
+                    self.create_file(Kind::Config, record).await?;
+                }
+                self.remove_records(self.cluster).await?;
             }
-            self.remove_records(self.cluster).await?;
+            RecordChange::Keep => {
+                refusal::clear(self.client, self.cluster, &self.plan.stack).await?
+            }
+            RecordChange::Consume => {}
         }
+        self.lock.note_changes();
         let ids = self.create_objects().await?;
 
-        let plan = if self.is_checked() {
-            self.checked_release_plan(checker.baseline())
-        } else {
-            self.release_plan()
-        };
-        let mut driver = Driver::new(self, checker, plan);
-        let end = match driver.write(&ids).await? {
-            Some(end) => end,
-            None => driver.watch().await?,
-        };
-
-        let done = driver.steps_written();
-        let (outcome, error) = match end {
-            End::Undo(causes, undo) => self.fail(&causes, Some(&undo), done, checker).await,
-            End::Finished(Ending::Failed(causes)) => self.fail(&causes, None, done, checker).await,
-            End::Finished(ending) => {
-                let outcome = self.conclude(ending)?;
-                self.finish(outcome, checker).await?;
-                return Ok((outcome, None));
+        for step in &self.plan.services {
+            let before = self.cluster.spec(&step.spec.name);
+            volume::estimate_pause(self.client, &step.spec, before).await;
+        }
+        let plan = self.release_plan(baseline, &ids).await?;
+        if self.is_submitted() {
+            if let Some(receipt) = self.submit(&plan, revision).await? {
+                return Ok(Made::Submitted(receipt));
             }
-            End::Interrupted => {
-                self.leave();
-                return Ok((Outcome::Detached, None));
-            }
-        };
-        Ok((outcome, Some(error)))
-    }
-
-    /// Returns the outcome of a release that has ended with a verdict, or without the need for one.
-    fn conclude(&self, ending: Ending) -> Result<Outcome, CliError> {
-        let stack = &self.plan.stack;
-        let message = match ending {
-            Ending::Succeeded => return Ok(Outcome::Succeeded),
-            Ending::Detached => return Ok(Outcome::Detached),
-            Ending::Failed(_) => return Ok(Outcome::Failed),
-            Ending::Overtaken(name) => format!(
-                "this deployment was overtaken: another update or a rollback has given {name} another version; see \
-                 'shoal service inspect --pretty {name}', and deploy again if this one is still wanted"
-            ),
-            Ending::Unknown => format!(
-                "the result is unknown, as the cluster has been out of reach for too long; nothing was undone; see \
-                 'shoal stack ps {stack}', and run the command again to finish"
-            ),
-        };
-        self.warn_of_unpruned();
-        Err(CliError::Failed(message))
-    }
-
-    /// Cleans up after a release that has not failed, and reports its routes.
-    async fn finish(&self, outcome: Outcome, checker: &Checker<'_>) -> Result<(), CliError> {
-        through_outage(OUTAGE_MAX, async || self.lock.confirm().await).await?;
-        if outcome == Outcome::Detached {
-            return self.clean_up().await;
+            warn(&["This release is too large for the cluster to store, so it needs this client until it ends".to_owned()]);
+            self.lock.begin_writing().await?;
         }
-
-        if !self.args.quiet {
-            node_loss::mention(self.client, |name| self.plan.step(name).is_some()).await?;
-        }
-        self.clean_up().await?;
-        if self.plan.is_reviewed {
-            let volumes = volume::replace::known(self.client).await?;
-            warn(&migrate_data::unannounced(
-                self.plan,
-                self.cluster,
-                &volumes,
-            ));
-        }
-        checker.print(self.args.quiet).await;
-        Ok(())
-    }
-
-    /// Says what the cluster does after Ctrl-C.
-    fn leave(&self) {
-        let stack = &self.plan.stack;
-        eprintln!(
-            "Operation continuing in background.\nUse `shoal stack ps {stack}` to check progress."
-        );
-        warn(&self.plan.describe_interruption(self.plan.services.len()));
-        self.lock.set_interrupt_message(Vec::new());
-    }
-
-    /// Returns the services that a newer command has to name in order to supersede this one.
-    fn changed_services(&self) -> Vec<&str> {
-        let mut services = self.plan.written(self.plan.services.len());
-        services.extend(
-            self.plan
-                .release
-                .members
-                .iter()
-                .map(|member| member.name.as_str()),
-        );
-        services
+        driver::run(self, plan).await
     }
 }
 
-fn print_line(line: &str) -> Result<(), CliError> {
-    print(&format!("{}\n", printable(line)))
+/// What has become of a plan's release.
+enum Made {
+    /// The cluster has it.
+    Submitted(Receipt),
+    /// The client has driven it, with this outcome for the history and this result of the command.
+    Driven(Outcome, Result<(), CliError>),
+}
+
+/// Warns about volumes that services have lost or gained without the plan announcing it.
+async fn warn_of_volumes(client: &Client, plan: &Plan, before: &Cluster) {
+    if plan.is_reviewed
+        && let Ok(volumes) = volume::replace::known(client).await
+    {
+        warn(&migrate_data::unannounced(plan, before, &volumes));
+    }
 }
 
 /// Says which request has failed. An outage remains one.

@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::json;
 use shoal_protocol::docker_api::{
     File, KnownVolume, Network, Node, NodeChoice, NodePaths, NodeRequest, NodeVolumes, PathStatus,
-    PlanRequest, PlanReview, Service, ServiceState, Task, Upgrade,
+    PlanRequest, PlanReview, ReleaseStatus, Service, ServiceState, Task, Upgrade,
 };
 use shoal_protocol::spec::ServiceSpec;
 use shoal_protocol::{Kind, Level, TaskState};
 
-use super::{belongs, of_stack};
+use super::{belongs, of_stack, releases};
 use crate::client::{Client, escape};
 use crate::commands::tasks::slot_name;
 use crate::error::CliError;
@@ -29,6 +29,8 @@ pub(super) struct Cluster {
     pub(super) tasks: BTreeMap<String, Vec<Task>>,
     /// What the cluster says about the services of the stack, by name.
     pub(super) states: BTreeMap<String, ServiceState>,
+    /// The last releases of the stack that the cluster has carried out, the oldest first.
+    pub(super) releases: Vec<ReleaseStatus>,
     /// True if the daemon is older than the label of migrations.
     pub(super) is_daemon_older: bool,
     /// The networks that span the cluster, by name.
@@ -96,6 +98,16 @@ impl Cluster {
 
         cluster.read_files(client, Kind::Secret, "").await?;
         cluster.read_files(client, Kind::Config, &own).await?;
+        cluster.releases = releases::read(client, stack).await?.releases;
+        Ok(cluster)
+    }
+
+    /// Reads nothing but the configs of a stack.
+    pub(super) async fn read_own_configs(client: &Client, stack: &str) -> Result<Self, CliError> {
+        let mut cluster = Self::default();
+        cluster
+            .read_files(client, Kind::Config, &query(&[of_stack(stack)]))
+            .await?;
         Ok(cluster)
     }
 

@@ -4,7 +4,7 @@ use shoal_compose::Stack;
 use shoal_protocol::Level;
 use shoal_protocol::docker_api::Service;
 
-use super::apply::{ApplyArgs, Executor};
+use super::apply::{ApplyArgs, Executor, Submitted};
 use super::cluster::{self, Cluster};
 use super::files::FileArgs;
 use super::images::{self, ResolveImage};
@@ -13,8 +13,8 @@ use super::plan::deployment::{self, Options};
 use super::plan::{Plan, review, volumes};
 use super::selection::{self, Selection};
 use super::{
-    anonymous_volumes, binds, build, discovery, git, migrate_data, migrations, of_stack, renames,
-    rollback, stack_name, unchanged_files,
+    anonymous_volumes, binds, build, discovery, git, migrate_data, migrations, of_stack, refusal,
+    releases, renames, stack_name, unchanged_files,
 };
 use crate::client::Client;
 use crate::error::CliError;
@@ -55,7 +55,16 @@ pub(crate) struct DeployArgs {
 
 /// Creates or updates the objects of a stack.
 pub(crate) async fn run(client: &Client, args: DeployArgs) -> Result<(), CliError> {
-    let stack = args.files.load_stack(args.stack.as_deref())?;
+    let stack = match args.files.load_stack(args.stack.as_deref()) {
+        Ok(stack) => stack,
+        Err(error) => {
+            let name = args.stack.clone().or_else(|| args.files.project_name());
+            if let Some(name) = name.filter(|_| !args.apply.dry_run) {
+                refusal::mark(client, &name).await;
+            }
+            return Err(error);
+        }
+    };
     let name = stack.name.clone();
     if args.stack.is_some() {
         refuse_copy(client, &args, &stack).await?;
@@ -67,11 +76,12 @@ pub(crate) async fn run(client: &Client, args: DeployArgs) -> Result<(), CliErro
     }
 
     // The lock covers the build too. Otherwise a slow build would be deployed over a later, faster one.
-    args.apply
+    let submitted = args
+        .apply
         .locked(client, &name, Purpose::Deploy(&selected), async |lock| {
-            deploy(client, &args, stack, lock).await
-        })
-        .await
+            deploy(client, &args, stack, &selected, lock).await
+        });
+    args.apply.watch(client, submitted.await?).await
 }
 
 /// Fails if the name of a new stack is more likely meant as a service of the project, as in `docker compose up web`.
@@ -95,8 +105,9 @@ async fn deploy(
     client: &Client,
     args: &DeployArgs,
     mut stack: Stack,
+    selected: &[String],
     lock: &Lock<'_>,
-) -> Result<(), CliError> {
+) -> Result<Option<Submitted>, CliError> {
     let running: Vec<Service> = client
         .get(&format!("/services?{}", query(&[of_stack(&stack.name)])))
         .await?;
@@ -114,12 +125,18 @@ async fn deploy(
     };
     let built = build::prepare(client, &mut stack, &running, mode).await?;
 
+    if !selected.is_empty() && !args.apply.dry_run {
+        let wait =
+            releases::wait_for_unrelated(client, &stack.name, selected, args.apply.wait_limit());
+        lock.while_waiting(&[], wait).await??;
+    }
+
     // A build takes minutes, so the snapshot is read after it.
+    lock.begin_planning().await?;
     let mut cluster = Cluster::read(client, &stack.name).await?;
     let active = migrations::before_deployment(&stack, &cluster);
     if !active.is_empty() && !args.apply.dry_run {
-        let wait = migrations::wait(client, &active, &cluster, args.apply.wait_limit());
-        lock.while_waiting(&[], wait).await??;
+        migrations::wait(client, lock, &active, &cluster, args.apply.wait_limit()).await?;
         cluster = Cluster::read(client, &stack.name).await?;
     }
 
@@ -149,15 +166,19 @@ async fn deploy(
     plan.warnings
         .extend(migrate_data::offer(&plan, args.apply.dry_run));
 
-    Executor {
+    let executor = Executor {
         client,
         args: &args.apply,
         plan: &plan,
         cluster: &cluster,
         lock,
-    }
-    .run(built)
-    .await
+    };
+    let receipt = executor.run(built).await?;
+    Ok(receipt.map(|receipt| Submitted {
+        receipt,
+        plan,
+        cluster,
+    }))
 }
 
 /// Pins the images of the selected services, and records in `cluster` whose tags resolve to a new image.
@@ -194,12 +215,7 @@ async fn pin_images(
             {
                 warn(&[denial])
             }
-            Some(denial) => {
-                if !args.apply.dry_run {
-                    rollback::set_refused(client, cluster, &stack.name, true).await?;
-                }
-                return Err(CliError::Failed(denial));
-            }
+            Some(denial) => return Err(CliError::Failed(denial)),
             None => {}
         }
         if pinned.keeps_login {

@@ -6,13 +6,11 @@ use std::time::Duration;
 use futures::future::join_all;
 use http_body_util::{BodyExt, Limited};
 use shoal_protocol::TaskState;
-use shoal_protocol::docker_api::{Service, Task, Unhealthy, UpdateMessage, frame};
-use shoal_protocol::value::UpdateState;
-use shoal_release::{Cause, Failure, Undo, is_same_version};
+use shoal_protocol::docker_api::{Service, Task, frame};
+use shoal_release::report::{Diagnosis, StepOutline};
+use shoal_release::{Cause, Change, Failure};
 use tokio::time::timeout;
 
-use super::cluster::Cluster;
-use super::plan::{Action, ServiceStep};
 use crate::client::{Client, escape};
 use crate::commands::tasks::{image_name, slot_name};
 use crate::error::CliError;
@@ -27,14 +25,12 @@ const LOG_LINES: usize = 1000;
 const LOG_BYTES_MAX: usize = 16 << 20;
 const LOG_TIMEOUT: Duration = Duration::from_secs(3);
 
-const EXITED: &str = "it exited with 0";
-
 /// Upper bound on the new versions whose output is shown for a route that fails.
 const SUSPECTS_MAX: usize = 3;
 
 /// What the user is told about a failed release.
 #[derive(Debug, Default)]
-pub(super) struct Report {
+pub(super) struct Explanation {
     /// A line for each cause, the first one first.
     pub(super) reasons: Vec<String>,
     /// The output and the versions of the services to blame.
@@ -43,91 +39,76 @@ pub(super) struct Report {
     pub(super) rolled_back: Vec<String>,
 }
 
-impl Report {
-    /// Collects diagnostics for the `written` steps. Omits what cannot be fetched, as the failure itself matters more.
+/// A written step whose new version may be to blame.
+struct Suspect<'a> {
+    step: &'a StepOutline,
+    /// The index that its write gave to the service and its new tasks.
+    index: Option<u64>,
+    failure: Option<&'a Failure>,
+}
+
+impl Explanation {
+    /// Collects diagnostics for the steps that were written. Omits what cannot be fetched, as the failure itself matters more.
     pub(super) async fn gather(
         client: &Client,
-        causes: &[Cause],
-        undo: Option<&Undo>,
-        written: &[ServiceStep],
-        before: &Cluster,
+        diagnosis: &Diagnosis,
+        steps: &[StepOutline],
     ) -> Self {
-        let mut report = Self::default();
-        let mut suspects: Vec<(&ServiceStep, Option<&Failure>)> = Vec::new();
-        for cause in causes {
+        let written = || steps.iter().zip(diagnosis.indices.iter().copied());
+        let mut explanation = Self::default();
+        let mut suspects = Vec::new();
+        for cause in &diagnosis.causes {
             let Some((name, failure)) = cause.culprit() else {
-                report.reasons.push(cause.to_string());
+                explanation.reasons.push(cause.to_string());
                 continue;
             };
-            let step = written.iter().find(|step| step.spec.name == name);
-            suspects.extend(step.map(|step| (step, Some(failure))));
+            let step = written().find(|(step, _)| step.name == name);
+            suspects.extend(step.map(|(step, index)| Suspect {
+                step,
+                index,
+                failure: Some(failure),
+            }));
 
+            let undo = diagnosis.undo.as_ref();
             let mut returns =
-                undo.is_some_and(|undo| undo.returning.iter().any(|(other, _)| other == name));
+                undo.is_some_and(|undo| undo.returning.iter().any(|other| other == name));
             if matches!(failure, Failure::RolledBack(_)) {
-                report.rolled_back.push(name.to_owned());
+                explanation.rolled_back.push(name.to_owned());
                 returns = true;
             }
             let plain = in_plain_words(name, failure, returns).filter(|_| is_for_people());
             // Docker's message names no cause for an exit with 0.
-            let reason = match blame(failure) {
-                Some((_, "")) => format!("{cause}: {EXITED}"),
+            let reason = match failure.blame() {
+                Some((_, "")) => format!("{cause}: it exited with 0"),
                 Some(_) | None => cause.to_string(),
             };
-            report.reasons.push(plain.unwrap_or(reason));
+            explanation.reasons.push(plain.unwrap_or(reason));
         }
 
         // A proxy in front has the route, but the new version behind it has the error.
-        if matches!(causes, [Cause::Route { .. }]) {
-            let mut servers = Vec::from_iter(written);
-            servers.retain(|step| step.action != Action::Keep && step.spec.checks_readiness());
-            if servers.iter().any(|step| step.spec.is_guarded()) {
-                servers.retain(|step| step.spec.is_guarded());
+        if matches!(diagnosis.causes[..], [Cause::Route { .. }]) {
+            let mut servers = Vec::from_iter(written());
+            servers.retain(|(step, _)| step.change.has_new_spec() && step.checks_readiness);
+            if servers.iter().any(|(step, _)| step.is_guarded) {
+                servers.retain(|(step, _)| step.is_guarded);
             }
-            suspects.extend(
-                servers
-                    .into_iter()
-                    .take(SUSPECTS_MAX)
-                    .map(|step| (step, None)),
-            );
+            let servers = servers.into_iter().take(SUSPECTS_MAX);
+            suspects.extend(servers.map(|(step, index)| Suspect {
+                step,
+                index,
+                failure: None,
+            }));
         }
 
-        let explanations = suspects
-            .into_iter()
-            .map(|(step, failure)| explain(client, step, failure, before));
-        report.details = join_all(explanations)
-            .await
-            .into_iter()
-            .flatten()
-            .flatten()
-            .collect();
-        report
-    }
-}
-
-/// Returns the task and the cause in the message of a failed update.
-fn blame(failure: &Failure) -> Option<(&str, &str)> {
-    let (Failure::UpdatePaused(message)
-    | Failure::RolledBack(message)
-    | Failure::RollbackPaused(message)) = failure
-    else {
-        return None;
-    };
-    match UpdateMessage::parse(message)? {
-        UpdateMessage::Failed { task, cause, .. } => Some((task, cause)),
-        UpdateMessage::InProgress { .. } => None,
+        let details = join_all(suspects.iter().map(|suspect| explain(client, suspect))).await;
+        explanation.details = details.into_iter().flatten().flatten().collect();
+        explanation
     }
 }
 
 /// Returns the reason for a failed update without the wording of Docker's API; `None` for any other failure.
 fn in_plain_words(name: &str, failure: &Failure, returns: bool) -> Option<String> {
-    let (_, cause) = blame(failure)?;
-    let cause = match Unhealthy::parse(cause) {
-        Some(Unhealthy { output: "" }) => "its health check failed".to_owned(),
-        Some(Unhealthy { output }) => format!("its health check failed: {output}"),
-        None if cause.is_empty() => EXITED.to_owned(),
-        None => cause.trim_start_matches("task: ").to_owned(),
-    };
+    let cause = failure.in_plain_words()?;
     let state = if returns {
         "was rolled back"
     } else {
@@ -139,13 +120,13 @@ fn in_plain_words(name: &str, failure: &Failure, returns: bool) -> Option<String
 }
 
 /// Returns the last output of a service's new version, and which versions run.
-async fn explain(
-    client: &Client,
-    step: &ServiceStep,
-    failure: Option<&Failure>,
-    before: &Cluster,
-) -> Result<Vec<String>, CliError> {
-    let name = &step.spec.name;
+async fn explain(client: &Client, suspect: &Suspect<'_>) -> Result<Vec<String>, CliError> {
+    let Suspect {
+        step,
+        index,
+        failure,
+    } = *suspect;
+    let name = &step.name;
     let service: Service = client.get(&format!("/services/{}", escape(name))).await?;
     let of_service = Filter::new("service", &service.id);
     let filters = [of_service, Filter::new("_up-to-date", "true")];
@@ -154,28 +135,28 @@ async fn explain(
         .await?;
     let current: Vec<Task> = client.get(&format!("/tasks?{}", query(&filters))).await?;
 
-    // After a rollback, the current spec is the previous version.
-    let is_restored = match service.update_state() {
-        Some(UpdateState::RollbackStarted) => !is_same_version(&step.spec, &service.spec),
-        Some(UpdateState::RollbackPaused | UpdateState::RollbackCompleted) => true,
-        Some(UpdateState::Updating | UpdateState::Paused | UpdateState::Completed) | None => false,
-    } && step.action != Action::Rollback;
-    let is_new = |task: &Task| current.iter().any(|own| own.id == task.id) != is_restored;
+    // The cluster's rollback or the undo may have replaced the spec by now.
+    let is_replaced = index.is_some_and(|index| service.version.index > index)
+        && current.iter().all(|task| Some(task.version.index) != index);
+    let is_new = |task: &Task| {
+        if is_replaced {
+            Some(task.version.index) == index
+        } else {
+            current.iter().any(|own| own.id == task.id)
+        }
+    };
 
-    let mut lines = Vec::new();
-    let written_after = before
-        .services
-        .get(name)
-        .filter(|_| step.action != Action::Keep)
-        .map(|service| service.version.index);
     // A rollback may return to a task that still runs. One that has ended earlier belongs to another release.
     let is_of_release = |task: &Task| {
-        Some(task.version.index) > written_after
-            || !is_restored && task.desired_state <= TaskState::Running
+        !step.change.has_new_spec()
+            || Some(task.version.index) >= index
+            || task.desired_state <= TaskState::Running
     };
     let candidates = all
         .iter()
         .filter(|task| is_new(task) && is_of_release(task));
+
+    let mut lines = Vec::new();
     if let Some(task) = find_culprit(candidates, failure)
         && let Ok(Some(output)) = timeout(LOG_TIMEOUT, last_output(client, task)).await
     {
@@ -190,7 +171,7 @@ async fn explain(
                 .map(|line| format!("  | {line}")),
         );
         // An undo removes a new service. Its log is then found by its name only.
-        let source = if step.action == Action::Create {
+        let source = if step.change == Change::Create {
             name
         } else {
             &task.id
@@ -214,7 +195,7 @@ fn find_culprit<'a>(
     tasks: impl Iterator<Item = &'a Task>,
     failure: Option<&Failure>,
 ) -> Option<&'a Task> {
-    let blamed = failure.and_then(blame).map(|(task, _)| task);
+    let blamed = failure.and_then(Failure::blame).map(|(task, _)| task);
 
     // Only a task that got as far as starting can have output.
     let started =

@@ -24,11 +24,9 @@ const LISTING: Listing = Listing {
         ("Result", "RESULT"),
         ("Changes", "CHANGES"),
         ("Commit", "COMMIT"),
+        ("Detail", "DETAIL"),
     ],
 };
-
-/// The table for a history that has commits. The extra column is last, so the others keep their positions.
-const TABLE_WITH_COMMITS: &str = r"table {{.Revision}}\t{{.CreatedAt}}\t{{.Author}}\t{{.Command}}\t{{.Result}}\t{{.Changes}}\t{{.Commit}}";
 
 /// Flags of `stack history`.
 #[derive(Debug, clap::Args)]
@@ -43,6 +41,7 @@ pub(crate) struct HistoryArgs {
 /// The stored entry of the running command.
 pub(super) struct OpenEntry {
     config_id: String,
+    pub(super) revision: u64,
 }
 
 /// Prints the history, oldest entry first.
@@ -54,13 +53,19 @@ pub(super) async fn run(client: &Client, args: HistoryArgs) -> Result<(), CliErr
         return Err(CliError::Failed(format!("nothing found in stack: {stack}")));
     }
 
-    let has_commits = entries.iter().any(|entry| !entry.commit.is_empty());
-    let format = if args.format == TABLE && has_commits {
-        TABLE_WITH_COMMITS
-    } else {
-        &args.format
-    };
-    print(&LISTING.render(&entries, format)?)
+    if args.format != TABLE {
+        return print(&LISTING.render(&entries, &args.format)?);
+    }
+
+    // Columns that may be absent are last, so the others keep their positions.
+    let mut format = format!("{TABLE} {}", LISTING.table);
+    if entries.iter().any(|entry| !entry.commit.is_empty()) {
+        format += r"\t{{.Commit}}";
+    }
+    if entries.iter().any(|entry| !entry.detail.is_empty()) {
+        format += r"\t{{.Detail}}";
+    }
+    print(&LISTING.render(&entries, &format)?)
 }
 
 /// Adds an entry for a plan, unless the plan changes no service. Such a plan continues an unfinished entry.
@@ -76,9 +81,10 @@ pub(super) async fn begin(
             .pop()?
             .id
             .clone();
-        return last
-            .is_continued_by(plan)
-            .then_some(OpenEntry { config_id });
+        return last.is_continued_by(plan).then_some(OpenEntry {
+            config_id,
+            revision: last.revision,
+        });
     }
 
     // Replacing the history removes the result of its last entry, so the revision is saved first.
@@ -98,7 +104,10 @@ pub(super) async fn begin(
         let path = format!("/configs/{}", escape(&config.id));
         or_warn(client.delete(&path).await);
     }
-    Some(OpenEntry { config_id: id })
+    Some(OpenEntry {
+        config_id: id,
+        revision: history_record::next_revision(cluster, &plan.stack),
+    })
 }
 
 impl OpenEntry {

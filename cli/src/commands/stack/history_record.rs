@@ -1,8 +1,9 @@
 //! The history of a stack as it is stored. Pure.
 //!
 //! The history is one config of the stack, which the holder of the stack's lock replaces before its first change. The
-//! data of a config is immutable, so the result of the last entry is a label. Unless that reports success, the result
-//! is derived from the state of the services, since the cluster continues without the client.
+//! data of a config is immutable, so the result of the last entry is a label. A release that the cluster carries out
+//! has its result stored. For one that a client has driven, it is derived from the state of the services unless the label
+//! reports success, since the cluster continues with those without the client.
 
 use std::collections::BTreeMap;
 
@@ -10,11 +11,12 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 use shoal_compose::NAMESPACE_LABEL;
-use shoal_protocol::docker_api::{File, FileBody};
+use shoal_protocol::docker_api::{File, FileBody, ReleaseStatus};
+use shoal_protocol::stack::ReleaseState;
 
 use super::cluster::Cluster;
 use super::outcome::{self, Expected, Outcome};
-use super::plan::{Action, Plan, RecordChange};
+use super::plan::{Action, Plan, RecordChange, handover};
 use super::{belongs, suffixed_name};
 use crate::client::decode;
 use crate::commands::tasks::image_name;
@@ -22,7 +24,7 @@ use crate::output::ellipsis;
 use crate::time;
 
 const REVISION_LABEL: &str = shoal_protocol::labels::table::HISTORY.name;
-pub(super) const RESULT_LABEL: &str = "shoal.stack.result";
+pub(super) const RESULT_LABEL: &str = shoal_protocol::labels::table::RESULT.name;
 
 /// Upper bounds on the number of entries (the oldest are dropped), and on the length of an entry's description.
 const ENTRIES_MAX: usize = 50;
@@ -42,6 +44,8 @@ pub(super) struct Entry {
     pub(super) result: String,
     changes: String,
     pub(super) commit: String,
+    /// The state of a release that the cluster carries out, unless it has succeeded: its step and wait, or its cause.
+    pub(super) detail: String,
     /// The changes that the command intended. Only the last entry has them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     expected: Vec<Expected>,
@@ -57,8 +61,10 @@ impl Entry {
     /// Returns true if a plan without changes repeats the command of this entry, which did not see its end.
     pub(super) fn is_continued_by(&self, plan: &Plan) -> bool {
         // An older file has no changes either if that command wrote nothing.
-        self.result == Outcome::Unfinished.name()
-            && self.command == command(plan)
+        matches!(
+            Outcome::from_name(&self.result),
+            Outcome::Unfinished | Outcome::Detached
+        ) && self.command == command(plan)
             && self.is_written
     }
 }
@@ -143,8 +149,11 @@ pub(super) fn describe(plan: &Plan, cluster: &Cluster) -> String {
         }
     }
 
-    let replaced = plan.services.iter().flat_map(|step| &step.replaces);
-    for removal in replaced.chain(&plan.pruned) {
+    let replaced = plan
+        .services
+        .iter()
+        .flat_map(|step| step.handover.replaces.clone());
+    for removal in replaced.chain(handover::pruned_services(plan)) {
         changes.push(format!("remove {}", removal.name));
     }
     ellipsis(&changes.join(", "), CHANGES_CHARS_MAX)
@@ -159,6 +168,15 @@ pub(super) fn stored<'a>(cluster: &'a Cluster, stack: &str) -> Vec<&'a File> {
         .collect();
     configs.sort_by_key(|config| revision(config));
     configs
+}
+
+/// Returns the number that the next entry gets.
+pub(super) fn next_revision(cluster: &Cluster, stack: &str) -> u64 {
+    revision_after(stored(cluster, stack).pop())
+}
+
+fn revision_after(earlier: Option<&File>) -> u64 {
+    earlier.and_then(revision).unwrap_or(0).saturating_add(1)
 }
 
 fn revision(config: &File) -> Option<u64> {
@@ -210,12 +228,34 @@ fn entries(config: &File, cluster: &Cluster) -> Vec<Entry> {
         let outcome = outcome::settle(reported, &std::mem::take(&mut last.expected), cluster);
         outcome.name().clone_into(&mut last.result);
     }
+
+    for entry in &mut entries {
+        if let Some(release) = cluster
+            .releases
+            .iter()
+            .rfind(|release| is_of_entry(release, entry))
+        {
+            entry.result.clone_from(&release.result);
+            entry.detail = if release.is(ReleaseState::Succeeded) {
+                String::new()
+            } else {
+                release.detail()
+            };
+        }
+    }
     entries
+}
+
+/// Returns true if a release has carried out an entry. One that is older belongs to a removed stack of the same name.
+fn is_of_entry(release: &ReleaseStatus, entry: &Entry) -> bool {
+    let nanos = time::parse_rfc3339(&release.started_at).unwrap_or_default();
+    release.revision == entry.revision
+        && time::utc((nanos / time::SECOND_NANOS) as i64) >= entry.created_at
 }
 
 /// Returns the config that has the `earlier` history and one more entry.
 fn append(stack: &str, earlier: Option<&File>, entry: Entry, cluster: &Cluster) -> FileBody {
-    let revision = earlier.and_then(revision).unwrap_or(0).saturating_add(1);
+    let revision = revision_after(earlier);
     let mut entries = earlier
         .map(|config| entries(config, cluster))
         .unwrap_or_default();

@@ -7,8 +7,12 @@
 //!
 //! A holder that only waits says so in a label, and a newer command may then take the lock at once. Both that and the
 //! end of the wait are updates of one version of the config, so only one of them succeeds.
+//!
+//! Where the cluster carries out releases, a submission removes the lock. Until then, another label tells the cluster what
+//! its holder means for a release that is still running: see [`shoal_protocol::stack::PHASE_BUILDING`].
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
@@ -17,6 +21,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 use shoal_protocol::docker_api::{Created, File, FileBody, KnownError};
 use shoal_protocol::labels::table;
+use shoal_protocol::stack::{LOCK_EXPIRY as EXPIRY, PHASE_BUILDING, PHASE_PLANNING};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
@@ -33,10 +38,10 @@ const HOLDER_LABEL: &str = table::LOCKED_BY.name;
 const WAITING_LABEL: &str = table::LOCK_WAITS_FOR.name;
 /// The label of a lock that a newer command is about to remove.
 const SUPERSEDED_LABEL: &str = table::LOCK_SUPERSEDED.name;
+/// The label of a lock whose holder will submit a release.
+const PHASE_LABEL: &str = table::LOCK_PHASE.name;
 /// Time between two renewals.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
-/// Time without a renewal after which the holder counts as dead.
-const EXPIRY: Duration = Duration::from_secs(30);
 /// Upper bound on a wait for another command, or for what it has left running, unless the user sets a timeout.
 pub(super) const WAIT_MAX: Duration = Duration::from_secs(30 * 60);
 /// Lower bound on the wait for a lock. With a shorter timeout, no command would get past the lock of a dead client.
@@ -82,6 +87,12 @@ pub(super) struct Lock<'a> {
     waits_for: Mutex<Option<String>>,
     /// True if the stored lock may have that label.
     is_announced: Cell<bool>,
+    /// The value for [`PHASE_LABEL`].
+    phase: Cell<Option<&'static str>>,
+    /// True during a submission, which removes the lock.
+    is_submitting: Cell<bool>,
+    /// Set once the command has begun to change the stack.
+    has_changes: &'a Cell<bool>,
     /// True while [`Self::until_interrupted`] or [`Self::defer_interrupt`] handles the first signal.
     is_signal_handled: Cell<bool>,
     /// The lines to print if a signal cancels the work now.
@@ -94,6 +105,7 @@ pub(super) async fn hold<T>(
     stack: &str,
     purpose: Purpose<'_>,
     limit: Duration,
+    has_changes: &Cell<bool>,
     work: impl AsyncFnOnce(&Lock<'_>) -> Result<T, CliError>,
 ) -> Result<T, CliError> {
     let lock = Lock {
@@ -102,6 +114,13 @@ pub(super) async fn hold<T>(
         id: RefCell::new(None),
         waits_for: Mutex::default(),
         is_announced: Cell::new(false),
+        phase: Cell::new(match purpose {
+            Purpose::Deploy(_) => Some(PHASE_BUILDING),
+            Purpose::Rollback => Some(PHASE_PLANNING),
+            Purpose::Remove | Purpose::Look => None,
+        }),
+        is_submitting: Cell::new(false),
+        has_changes,
         is_signal_handled: Cell::new(false),
         interrupt_message: RefCell::default(),
     };
@@ -141,7 +160,7 @@ pub(super) async fn hold<T>(
 }
 
 /// Waits for SIGINT or SIGTERM. SIGHUP is not handled, since `nohup` may have set it to be ignored.
-async fn interrupted() -> CliError {
+pub(super) async fn interrupted() -> CliError {
     let mut listeners = [SignalKind::interrupt(), SignalKind::terminate()].map(signal);
     let [Ok(interrupt), Ok(terminate)] = &mut listeners else {
         return CliError::Failed("failed to listen for signals".to_owned());
@@ -156,6 +175,11 @@ async fn interrupted() -> CliError {
 }
 
 impl Lock<'_> {
+    /// Notes that a rollback now concerns this command, and not the one before.
+    pub(super) fn note_changes(&self) {
+        self.has_changes.set(true);
+    }
+
     /// Sets the lines that are printed if a signal cancels the work.
     pub(super) fn set_interrupt_message(&self, lines: Vec<String>) {
         self.interrupt_message.replace(lines);
@@ -239,6 +263,58 @@ impl Lock<'_> {
                 Err(_) => sleep(POLL_INTERVAL).await,
             }
         }
+    }
+
+    /// Has a running release pause, so that the stack can be read for a plan.
+    pub(super) async fn begin_planning(&self) -> Result<(), CliError> {
+        self.enter(Some(PHASE_PLANNING)).await
+    }
+
+    /// Supersedes a running release at once, as a client does that changes services by itself.
+    pub(super) async fn begin_writing(&self) -> Result<(), CliError> {
+        self.enter(None).await
+    }
+
+    /// Runs a submission, which gets the identifier of the lock.
+    pub(super) async fn submit<T>(
+        &self,
+        submission: impl AsyncFnOnce(String) -> Result<T, CliError>,
+    ) -> Result<T, CliError> {
+        let id = self.id.borrow().clone().unwrap_or_default();
+        self.is_submitting.set(true);
+        let result = submission(id).await;
+        match result {
+            Ok(_) => drop(self.id.take()),
+            Err(_) => self.is_submitting.set(false),
+        }
+        result
+    }
+
+    /// Stores a phase. Returns once this client's manager shows it, and so has all earlier writes of a running release.
+    async fn enter(&self, phase: Option<&'static str>) -> Result<(), CliError> {
+        let Some(path) = self.path() else {
+            return Ok(());
+        };
+        self.phase.set(phase);
+        self.announce(None).await?;
+
+        let began = Instant::now();
+        while self
+            .client
+            .get::<File>(&path)
+            .await?
+            .spec
+            .labels
+            .get(PHASE_LABEL)
+            .map(String::as_str)
+            != phase
+        {
+            if began.elapsed() >= EXPIRY {
+                return Err(self.lost());
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
     }
 
     /// Fails if another command has taken over the stack.
@@ -336,12 +412,13 @@ impl Lock<'_> {
             super::author(self.client).await,
             std::process::id()
         );
-        let body = FileBody {
+        let mut body = FileBody {
             name: self.name(),
             data: Some(STANDARD.encode(&holder)),
             labels: [(HOLDER_LABEL.to_owned(), holder)].into(),
             ..FileBody::default()
         };
+        self.set_phase_label(&mut body.labels);
 
         match self.client.post("/configs/create", &body).await {
             Ok(Created { id, .. }) => {
@@ -404,7 +481,9 @@ impl Lock<'_> {
         };
         loop {
             sleep(RENEWAL_INTERVAL).await;
-            if let Ok(false) = self.renew(&path).await {
+            if let Ok(false) = self.renew(&path).await
+                && !self.is_submitting.get()
+            {
                 return self.lost();
             }
         }
@@ -426,7 +505,15 @@ impl Lock<'_> {
             Some(services) => labels.insert(WAITING_LABEL.to_owned(), services.clone()),
             None => labels.remove(WAITING_LABEL),
         };
+        self.set_phase_label(labels);
         self.update(&lock).await.map(|()| true)
+    }
+
+    fn set_phase_label(&self, labels: &mut BTreeMap<String, String>) {
+        match self.phase.get() {
+            Some(phase) => labels.insert(PHASE_LABEL.to_owned(), phase.to_owned()),
+            None => labels.remove(PHASE_LABEL),
+        };
     }
 
     async fn update(&self, lock: &File) -> Result<(), CliError> {

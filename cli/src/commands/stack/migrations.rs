@@ -8,6 +8,8 @@ use shoal_protocol::TaskState;
 use shoal_protocol::docker_api::{Service, Task};
 
 use super::cluster::Cluster;
+use super::lock::Lock;
+use super::releases;
 use super::rollback_record::Record;
 use crate::client::Client;
 use crate::error::CliError;
@@ -68,6 +70,22 @@ fn is_active(task: &Task) -> bool {
 /// Waits for the tasks of these migrations that are active in `cluster`. Later tasks are ignored, as otherwise a
 /// migration that keeps failing could never be replaced.
 pub(super) async fn wait(
+    client: &Client,
+    lock: &Lock<'_>,
+    migrations: &[&Service],
+    cluster: &Cluster,
+    limit: Duration,
+) -> Result<(), CliError> {
+    // The release that has started them would otherwise pause for as long, and continue if this command gave up.
+    if releases::announce_supersession(&cluster.releases) {
+        lock.begin_writing().await?;
+        lock.begin_planning().await?;
+    }
+    lock.while_waiting(&[], wait_for_tasks(client, migrations, cluster, limit))
+        .await?
+}
+
+async fn wait_for_tasks(
     client: &Client,
     migrations: &[&Service],
     cluster: &Cluster,

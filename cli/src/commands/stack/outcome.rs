@@ -1,6 +1,8 @@
-//! Derives the outcome of a deployment from the state of its services, whether or not its client saw the end. Pure.
+//! Derives the outcome of a deployment that a client has driven from the state of its services, whether or not that client
+//! saw the end. Pure.
 
 use serde::{Deserialize, Serialize};
+use shoal_protocol::Level;
 use shoal_protocol::docker_api::ServiceState;
 use shoal_release::slots::{Slots, is_done};
 use shoal_release::{Intent, Route, Status};
@@ -61,7 +63,7 @@ pub(super) struct Expected {
     version: String,
     is_rollback: bool,
     runs_once: bool,
-    /// True if the cluster cannot finish the deployment alone: the client checks routes, or prunes.
+    /// True if the services alone show no success: routes are checked, services are pruned, or the result is stored.
     needs_client: bool,
 }
 
@@ -108,7 +110,9 @@ pub(super) fn expected(plan: &Plan, cluster: &Cluster) -> Vec<Expected> {
             version: diff::version_of(&step.spec.task_template.container_spec),
             is_rollback: step.action == Action::Rollback,
             runs_once: step.is_one_shot || step.spec.mode.is_job(),
-            needs_client: has_front || !plan.pruned.is_empty(),
+            needs_client: has_front
+                || !plan.pruned.is_empty()
+                || cluster.has_level(Level::STORED_RELEASES),
         });
     }
     expected

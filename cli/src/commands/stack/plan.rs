@@ -2,14 +2,12 @@
 //!
 //! `--dry-run` prints the plan, and `apply` executes the same one.
 
-use std::collections::BTreeSet;
-
 use shoal_compose::Dependency;
 use shoal_protocol::Kind;
 use shoal_protocol::docker_api::{CopySource, DataCopy, File, FileBody};
 use shoal_protocol::object::network::NetworkRequest;
 use shoal_protocol::spec::{ServiceSpec, sent_files};
-use shoal_release::OnFailure;
+use shoal_release::{Change, Handover, OnFailure};
 
 use super::binds::local::EntryKind;
 use super::binds::{NewStorage, SOURCE_LABEL};
@@ -29,7 +27,6 @@ mod old_migrations;
 mod release;
 pub(super) mod review;
 pub(super) mod rollback;
-mod routes;
 pub(super) mod terms;
 #[cfg(test)]
 mod tests;
@@ -96,45 +93,7 @@ pub(super) struct ServiceStep {
     pub(super) renamed_from: String,
     /// True if `--migrate-data` would give it the volumes that are named after that service.
     pub(super) could_inherit: bool,
-    /// Names of the services that have to stop first, as this one takes over or copies their data.
-    pub(super) stops: Vec<String>,
-    /// The data that is copied once those have stopped.
-    pub(super) copies: Vec<DataCopy>,
-    /// Pruned services that must be removed first, as this one takes over their ports or data.
-    pub(super) replaces: Vec<Removal>,
-    /// Services of later steps whose routes this one takes over, each with its running spec minus those routes.
-    pub(super) takes_routes_of: Vec<ServiceSpec>,
-}
-
-impl ServiceStep {
-    /// Returns true if a running service gives up its data, a port or a route before this one is written.
-    pub(super) fn takes_over(&self) -> bool {
-        !self.partners().is_empty()
-    }
-
-    /// Returns true if the step takes more than one request: it takes something over, or copies data.
-    pub(super) fn is_handover(&self) -> bool {
-        self.takes_over() || !self.copies.is_empty()
-    }
-
-    /// Returns the names of those services. A service whose data is migrated is its own partner.
-    pub(super) fn partners(&self) -> BTreeSet<&str> {
-        let with_routes = self.takes_routes_of.iter().map(|spec| spec.name.as_str());
-        self.stopped().chain(with_routes).collect()
-    }
-
-    /// Returns the names of the partners that have to stop first.
-    pub(super) fn stopped(&self) -> impl Iterator<Item = &str> {
-        let replaced = self.replaces.iter().map(|removal| &removal.name);
-        self.stops.iter().chain(replaced).map(String::as_str)
-    }
-
-    /// Turns a rollback into an update, as the daemon's previous spec is not the one to write, or is replaced earlier.
-    fn give_up_previous_spec(&mut self) {
-        if self.action == Action::Rollback {
-            self.action = Action::Update;
-        }
-    }
+    pub(super) handover: Handover,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -145,6 +104,17 @@ pub(super) enum Action {
     Update,
     /// Return to the service's previous spec, by its rollback policy.
     Rollback,
+}
+
+impl From<Action> for Change {
+    fn from(action: Action) -> Self {
+        match action {
+            Action::Keep => Self::Keep,
+            Action::Create => Self::Create,
+            Action::Update => Self::Update,
+            Action::Rollback => Self::Rollback,
+        }
+    }
 }
 
 /// An object that is to be removed.
@@ -230,16 +200,16 @@ impl Plan {
 fn describe_step(step: &ServiceStep, is_for_people: bool) -> Vec<String> {
     let name = &step.spec.name;
     let mut lines = Vec::new();
-    for old in &step.stops {
+    for old in &step.handover.stops {
         lines.push(format!("stop service {old}"));
     }
-    for old in &step.replaces {
+    for old in &step.handover.replaces {
         lines.push(format!(
-            "{}, whose port or data {name} takes",
-            describe_removal(old)
+            "remove service {}, whose port or data {name} takes",
+            old.name
         ));
     }
-    for copy in &step.copies {
+    for copy in &step.handover.copies {
         lines.push(format!("copy {}", describe_copy(copy)));
     }
 

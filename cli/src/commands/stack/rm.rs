@@ -1,12 +1,14 @@
 //! The command `shoal stack rm`.
 
+use std::cell::Cell;
+
 use shoal_protocol::Kind;
 use shoal_protocol::TaskState;
 use shoal_protocol::docker_api::{File, Network, Service, Task};
 
 use super::lock::{self, Purpose};
 use super::plan::Removal;
-use super::{belongs, of_stack, stack_name};
+use super::{belongs, of_stack, releases, stack_name};
 use crate::client::{Client, escape};
 use crate::error::CliError;
 use crate::filter::query;
@@ -42,9 +44,16 @@ pub(crate) async fn run(client: &Client, args: RmArgs) -> Result<(), CliError> {
         } else {
             Vec::new()
         };
-        let removal = lock::hold(client, stack, Purpose::Remove, lock::WAIT_MAX, async |_| {
-            remove_with_volumes(client, stack, &args, &volumes).await
-        });
+        releases::wait_for_migration(client, stack, lock::WAIT_MAX).await?;
+        let has_changes = Cell::default();
+        let removal = lock::hold(
+            client,
+            stack,
+            Purpose::Remove,
+            lock::WAIT_MAX,
+            &has_changes,
+            async |_| remove_with_volumes(client, stack, &args, &volumes).await,
+        );
         match removal.await? {
             Removed::All => {}
             Removed::Partly => failures.push(format!(

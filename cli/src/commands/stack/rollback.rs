@@ -1,17 +1,15 @@
 //! The command `shoal stack rollback`.
 
-use serde_json::Value;
-
-use super::apply::{ApplyArgs, Executor};
+use super::apply::{ApplyArgs, Executor, Submitted};
 use super::build::Images;
 use super::cluster::{self, Cluster};
 use super::lock::{Lock, Purpose};
 use super::plan::{Action, Plan, review};
 use super::project::StackArg;
 use super::release::Release;
-use super::rollback_record::{self, REFUSED_LABEL, Record, UNFINISHED_LABEL};
-use super::{images, migrations, plan, revisions};
-use crate::client::{Client, escape};
+use super::rollback_record::Record;
+use super::{images, migrations, plan, refusal, revisions};
+use crate::client::Client;
 use crate::error::CliError;
 use crate::output::print;
 
@@ -30,11 +28,12 @@ pub(crate) struct RollbackArgs {
 /// Restores the services of a stack to their state before its last deployment, or to a revision.
 pub(crate) async fn run(client: &Client, args: RollbackArgs) -> Result<(), CliError> {
     let stack = args.stack.name()?;
-    args.apply
+    let submitted = args
+        .apply
         .locked(client, &stack, Purpose::Rollback, async |lock| {
             roll_back(client, &args, &stack, lock).await
-        })
-        .await
+        });
+    args.apply.watch(client, submitted.await?).await
 }
 
 /// Returns the specs to restore, with their commit if it is known.
@@ -60,26 +59,23 @@ async fn roll_back(
     args: &RollbackArgs,
     stack: &str,
     lock: &Lock<'_>,
-) -> Result<(), CliError> {
+) -> Result<Option<Submitted>, CliError> {
     let mut cluster = Cluster::read(client, stack).await?;
-    let last = rollback_record::stored(&cluster, stack).pop();
-    if args.to.is_none()
-        && last.is_some_and(|record| record.spec.labels.contains_key(REFUSED_LABEL))
-    {
+    if args.to.is_none() && refusal::is_recent(&cluster, stack) {
         if !args.apply.dry_run {
-            set_refused(client, &cluster, stack, false).await?;
+            refusal::clear(client, &cluster, stack).await?;
         }
-        return print(
-            "nothing to change, as a registry denied the last deployment; run this again to undo the one before\n",
-        );
+        print(
+            "nothing to change, as the last deployment failed before it changed anything; run this again to undo the one before\n",
+        )?;
+        return Ok(None);
     }
 
     let (record, commit) = target(args.to.as_deref(), stack, &cluster).map_err(CliError::Failed)?;
 
     let active = migrations::before_rollback(&record, &cluster);
     if !active.is_empty() && !args.apply.dry_run {
-        let wait = migrations::wait(client, &active, &cluster, args.apply.wait_limit());
-        lock.while_waiting(&[], wait).await??;
+        migrations::wait(client, lock, &active, &cluster, args.apply.wait_limit()).await?;
         cluster = Cluster::read(client, stack).await?;
     }
 
@@ -100,19 +96,23 @@ async fn roll_back(
         }
     }
 
-    Executor {
+    let executor = Executor {
         client,
         args: &args.apply,
         plan: &plan,
         cluster: &cluster,
         lock,
-    }
-    .run(Images::default())
-    .await
+    };
+    let receipt = executor.run(Images::default()).await?;
+    Ok(receipt.map(|receipt| Submitted {
+        receipt,
+        plan,
+        cluster,
+    }))
 }
 
 /// Plans the return to the specs of a record, and has the daemon review the plan.
-pub(super) async fn make_plan(
+async fn make_plan(
     client: &Client,
     stack: &str,
     record: Record,
@@ -133,30 +133,4 @@ pub(super) async fn make_plan(
         review::apply(&mut plan, response, false, cluster)?;
     }
     Ok(plan)
-}
-
-/// Records whether a registry has denied the last deployment. In `deploy || rollback`, an expired login would otherwise
-/// undo the good deployment before it.
-pub(super) async fn set_refused(
-    client: &Client,
-    cluster: &Cluster,
-    stack: &str,
-    is_refused: bool,
-) -> Result<(), CliError> {
-    let Some(mut record) = rollback_record::stored(cluster, stack).pop().cloned() else {
-        return Ok(());
-    };
-
-    let labels = &mut record.spec.labels;
-    if is_refused && !labels.contains_key(UNFINISHED_LABEL) {
-        labels.insert(REFUSED_LABEL.to_owned(), "true".to_owned());
-    } else {
-        labels.remove(REFUSED_LABEL);
-    }
-    let path = format!(
-        "/configs/{}/update?version={}",
-        escape(&record.id),
-        record.version.index
-    );
-    client.post::<_, Value>(&path, &record.spec).await.map(drop)
 }

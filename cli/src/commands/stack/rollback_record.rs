@@ -23,8 +23,8 @@ use super::{belongs, history_record, renames};
 /// The label of a record, with its sequence number.
 const RECORD_LABEL: &str = shoal_protocol::labels::table::ROLLBACK.name;
 /// The label of a record whose deployment has not succeeded yet.
-pub(super) const UNFINISHED_LABEL: &str = "shoal.stack.unfinished";
-/// The label of a record after whose deployment a registry has denied another.
+pub(super) const UNFINISHED_LABEL: &str = shoal_protocol::labels::table::UNFINISHED.name;
+/// The label of a record after whose deployment another has failed before it changed anything.
 pub(super) const REFUSED_LABEL: &str = shoal_protocol::labels::table::REFUSED.name;
 
 /// The services that a deployment changed, in the order of the changes.

@@ -218,9 +218,9 @@ impl Fixture {
                 None => self.host_paths.push((node, new.source.clone())),
             }
         }
-        for name in plan.services.iter().flat_map(|step| &step.stops) {
+        for name in plan.services.iter().flat_map(|step| &step.handover.stops) {
             let service = self.cluster.services.get_mut(name).unwrap();
-            service.spec = handover::stopped(&service.spec);
+            service.spec = shoal_release::conflicts::stopped(&service.spec);
         }
         for step in plan
             .services
@@ -241,12 +241,11 @@ impl Fixture {
             service.previous_spec = (step.action != Action::Create).then_some(old);
             versions::references(&mut service.spec).for_each(|(_, name, id)| id.clone_from(name));
         }
-        for removal in plan
+        let replaced = plan
             .services
             .iter()
-            .flat_map(|step| &step.replaces)
-            .chain(&plan.pruned)
-        {
+            .flat_map(|step| step.handover.replaces.clone());
+        for removal in replaced.chain(handover::pruned_services(plan)) {
             self.cluster.services.remove(&removal.name);
         }
         self.cluster

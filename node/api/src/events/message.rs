@@ -9,6 +9,8 @@ use crate::server::filters::Filters;
 
 /// The type of the events of tasks.
 pub(super) const TASK: &str = "task";
+/// The type of the events of releases.
+pub(super) const RELEASE: &str = "release";
 
 /// The part of the cluster that an event concerns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

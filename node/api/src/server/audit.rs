@@ -168,6 +168,7 @@ async fn name_in_path(api: &Api, path: &str) -> Option<String> {
         "secrets" => api.object(Kind::Secret, id).await.ok()?.head.name,
         "configs" => api.object(Kind::Config, id).await.ok()?.head.name,
         "networks" => api.object(Kind::Network, id).await.ok()?.head.name,
+        "stacks" => id.to_owned(),
         "nodes" => api.node(id).await.ok()?.1.hostname().to_owned(),
         "tasks" => {
             let (_, task) = api.task(id).await.ok()?;

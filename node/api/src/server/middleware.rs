@@ -211,7 +211,14 @@ async fn run_handler(api: &Api, request: Request, next: Next) -> Result<Response
 
 fn is_long_running(path: &str) -> bool {
     let paths = ["/images/load", "/images/create", "/commit", "/swarm/leave"];
-    let suffixes = ["/archive", "/changes", "/stop", "/restart", "/pull"];
+    let suffixes = [
+        "/archive",
+        "/changes",
+        "/stop",
+        "/restart",
+        "/pull",
+        "/releases",
+    ];
     paths.contains(&path) || suffixes.iter().any(|suffix| path.ends_with(suffix))
 }
 

@@ -12,7 +12,7 @@ use crate::ApiError;
 /// segments.
 ///
 /// As in the whole API, secrets expose their names and labels, never their data. The tokens in `/swarm` are left out.
-const ALLOWED_PATHS: [&str; 49] = [
+const ALLOWED_PATHS: [&str; 50] = [
     "/",
     "/shoal/data",
     "/shoal/disks",
@@ -25,6 +25,7 @@ const ALLOWED_PATHS: [&str; 49] = [
     "/shoal/routes/ca",
     "/shoal/services/*/logs",
     "/shoal/services/*/rebalance",
+    "/shoal/stacks/*/releases",
     "/shoal/stats",
     "/shoal/status",
     "/shoal/status/if-lost",

@@ -25,6 +25,7 @@ use crate::{Api, ApiError, logs};
 
 mod contents;
 mod html;
+mod releases;
 mod routes;
 mod standby;
 mod usage;

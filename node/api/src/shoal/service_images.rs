@@ -13,7 +13,7 @@ use shoal_protocol::{Level, NodeId, ServiceId};
 
 use crate::server::caller::FromPeer;
 use crate::snapshot::ServiceView;
-use crate::{Api, ApiError, read_error_message};
+use crate::{Api, ApiError, Backend, read_error_message};
 
 #[derive(Debug, Deserialize)]
 pub(super) struct ImageQuery {
@@ -78,24 +78,31 @@ pub(super) async fn pull(
         "pulling the image of a service without tasks",
     )?;
 
-    let keepers = api.backend.image_keepers(service.id).await?;
-    let results = join_all(
-        keepers
-            .into_iter()
-            .map(|node| pull_on(&api, node, me, &service)),
-    )
-    .await;
+    pull_on_keepers(&*api.backend, me, &service).await
+}
+
+/// Has the keepers of a service's image pull it. `me` is this node, a manager. Fails if none of them can.
+pub async fn pull_on_keepers(
+    backend: &dyn Backend,
+    me: NodeId,
+    service: &ServiceView,
+) -> Result<(), ApiError> {
+    let keepers = backend.image_keepers(service.id).await?;
+    let pulls = keepers
+        .into_iter()
+        .map(|node| pull_on(backend, node, me, service));
+    let results = join_all(pulls).await;
     results.into_iter().reduce(Result::or).unwrap_or(Ok(()))
 }
 
 async fn pull_on(
-    api: &Api,
+    backend: &dyn Backend,
     node: NodeId,
     me: NodeId,
     service: &ServiceView,
 ) -> Result<(), ApiError> {
     if node == me {
-        return api.backend.keep_image(service.id, &service.spec).await;
+        return backend.keep_image(service.id, &service.spec).await;
     }
 
     let request = Request::post(format!(
@@ -105,7 +112,7 @@ async fn pull_on(
     .header(header::HOST, "node")
     .body(Body::empty())
     .map_err(|error| ApiError::internal(error.to_string()))?;
-    let response = api.backend.forward(node, request).await?;
+    let response = backend.forward(node, request).await?;
     match response.status() {
         StatusCode::OK => Ok(()),
         status => Err(ApiError::new(status, read_error_message(response).await)),

@@ -107,6 +107,7 @@ impl StatusFacts {
             services: Some(Vec::new()),
             routes: Vec::new(),
             standbys: Vec::new(),
+            releases: Vec::new(),
             quarantined: self.quarantined as u64,
         };
         with_findings(report, check(self))

@@ -24,6 +24,7 @@ mod extensions;
 pub(crate) mod release;
 pub(crate) mod resolve_image;
 pub(crate) mod stack_session;
+pub(crate) mod submission;
 
 /// Returns the routes below `/services`.
 pub(super) fn routes() -> Router<Api> {

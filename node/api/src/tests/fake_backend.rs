@@ -447,6 +447,17 @@ impl ShoalBackend for FakeBackend {
         Err(ApiError::unsupported("the state of a release"))
     }
 
+    async fn stack_releases(
+        &self,
+        stack: String,
+    ) -> Result<shoal_protocol::docker_api::StackReleases, ApiError> {
+        Ok(shoal_control::scheduling::releases::of_stack(
+            &self.store.lock(),
+            &stack,
+            true,
+        ))
+    }
+
     async fn backup(&self) -> Result<Backup, ApiError> {
         let store = self.store.lock();
         let records = store.keys().filter_map(|key| store.record(key)).collect();

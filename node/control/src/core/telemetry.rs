@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 
 use shoal_protocol::lease::LeaseId;
 use shoal_protocol::record::SlotName;
+use shoal_protocol::stack::STACK_TAG;
 use shoal_protocol::tls::TLS_TAG;
 use shoal_protocol::{Key, NodeId, ServiceId};
 
@@ -111,7 +112,10 @@ impl ChangeFeed {
     /// Records a change, as seen by the node `me`.
     pub(super) fn record(&mut self, key: Key, me: NodeId) {
         match key {
-            Key::Other { tag: TLS_TAG, .. } => {}
+            Key::Other {
+                tag: TLS_TAG | STACK_TAG,
+                ..
+            } => {}
             Key::Slot(service, slot) => {
                 if self.slots.len() < CHANGES_MAX {
                     self.slots.insert((service, slot));

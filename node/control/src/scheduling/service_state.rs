@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use shoal_balancer::Role;
 use shoal_protocol::docker_api::{Blocker, ServiceState, TaskSummary};
 use shoal_protocol::record::SlotName;
+use shoal_protocol::spec::ServiceSpec;
 use shoal_protocol::value::SlotTask;
 use shoal_protocol::{NodeId, ServiceId, TaskId, TaskState};
 
@@ -56,11 +57,14 @@ impl View<'_> {
         }
 
         let progress = object.shown_progress(store.progress(id));
+        let previous = object.previous_spec.as_deref();
         let traits = Traits::stored(id, spec, store);
         Some(ServiceState {
             id: id.to_string(),
             index: object.index,
             spec: spec.as_shown(),
+            resolved_images: spec.task_template.container_spec.resolved_images.clone(),
+            previous_spec: previous.and_then(|json| ServiceSpec::read(json).ok()),
             update: progress.map(|progress| progress.state),
             message: progress.map_or_else(String::new, |progress| progress.message.clone()),
             is_guarded: guard::is_guarding(id, store),

@@ -30,7 +30,7 @@ pub(crate) struct StackFile {
     /// The index of its last write, which orders objects by age.
     index: u64,
     bytes: usize,
-    spec: FileSpec,
+    pub(crate) spec: FileSpec,
 }
 
 /// The data of a revision or a rollback record.
@@ -179,6 +179,15 @@ fn droppable<'a>(store: &Store, files: &'a [StackFile]) -> Vec<&'a StackFile> {
 
 /// Returns the secrets and configs that services use, or would use after a plain rollback.
 fn needed_files(store: &Store, files: &[StackFile]) -> BTreeSet<ObjectId> {
+    let mut needed = files_of_services(store);
+    for record in files.iter().filter(|file| file.is_rollback_record()) {
+        needed.extend(specs_in(&record.data(store)).iter().flat_map(file_ids));
+    }
+    needed
+}
+
+/// Returns the secrets and configs in the current and the previous spec of each service.
+pub(crate) fn files_of_services(store: &Store) -> BTreeSet<ObjectId> {
     let mut needed = BTreeSet::new();
     for (_, service, spec) in store.services() {
         let previous = service
@@ -186,9 +195,6 @@ fn needed_files(store: &Store, files: &[StackFile]) -> BTreeSet<ObjectId> {
             .as_ref()
             .and_then(|json| ServiceSpec::read(json).ok());
         needed.extend(previous.iter().chain([spec]).flat_map(file_ids));
-    }
-    for record in files.iter().filter(|file| file.is_rollback_record()) {
-        needed.extend(specs_in(&record.data(store)).iter().flat_map(file_ids));
     }
     needed
 }

@@ -11,6 +11,7 @@ use shoal_api::snapshot::NodeState;
 use shoal_api::snapshot::status::QUORUM;
 use shoal_api::{ProxyBackend, SnapshotBackend, SnapshotQuery, SystemBackend};
 use shoal_control::core::Control;
+use shoal_control::scheduling::releases;
 use shoal_control::status::alerts::{LocalProblems, crash_loops, naming_node};
 use shoal_control::status::findings::{LOCAL, Problem};
 use shoal_control::storage::data::abandoned_volumes;
@@ -120,6 +121,7 @@ fn of_history(control: &Control, now: Now) -> Vec<Problem> {
     let mut problems: Vec<Problem> = crash_loops(control.store(), now.wall).collect();
     problems.extend(abandoned_volumes(control.store()));
     problems.extend(recent_promotions(control.store(), now.wall));
+    problems.extend(releases::recent_failures(control.store(), now.wall));
 
     if control.diverged_for(now.time) >= DIVERGENCE_MIN {
         problems.push(Problem {

@@ -7,6 +7,7 @@ use shoal_api::EventBus;
 use shoal_api::events::difference::{
     Container, Kind, ObjectState, Phase, container_events, object_event,
 };
+use shoal_api::events::releases::ReleaseEvents;
 use shoal_api::events::tasks::TaskEvents;
 use shoal_api::snapshot::NodeState;
 use shoal_control::core::{ChangeFeed, Control};
@@ -17,6 +18,7 @@ use shoal_protocol::labels::table;
 use shoal_protocol::lease::LeaseId;
 use shoal_protocol::object::ObjectHead;
 use shoal_protocol::spec::{Availability, ModeKind, TaskTemplate};
+use shoal_protocol::stack::STACK_TAG;
 use shoal_protocol::token::Role;
 use shoal_protocol::value::TaskReport;
 use shoal_protocol::{Key, NodeId, ObjectId, ServiceId, TaskId, TaskState, WallTime};
@@ -36,6 +38,7 @@ pub(in crate::runtime) struct EventPublisher {
     objects: BTreeMap<Object, ObjectState>,
     containers: BTreeMap<TaskId, Container>,
     tasks: TaskEvents,
+    releases: ReleaseEvents,
 }
 
 /// An object whose changes are reported.
@@ -113,6 +116,7 @@ impl EventPublisher {
             objects,
             containers: BTreeMap::new(),
             tasks: TaskEvents::new(control.store()),
+            releases: ReleaseEvents::new(control.store(), now),
         }
     }
 
@@ -142,6 +146,7 @@ impl EventPublisher {
             self.publish_object(control, object, now);
         }
         self.publish_tasks(control, changes, now);
+        self.publish_releases(control, changes);
         if self.publishes_containers {
             for task in tasks {
                 self.publish_container(control, task, now);
@@ -174,6 +179,15 @@ impl EventPublisher {
         }
         if changes.missed {
             self.tasks = TaskEvents::new(control.store());
+        }
+    }
+
+    fn publish_releases(&mut self, control: &Control, changes: &ChangeFeed) {
+        let is_stack = |key: &Key| matches!(key, Key::Other { tag: STACK_TAG, .. });
+        if changes.missed || changes.keys.iter().any(is_stack) {
+            for event in self.releases.update(control.store()) {
+                self.hub.publish(event);
+            }
         }
     }
 

@@ -39,7 +39,7 @@ fn a_stale_report_does_not_meet_a_condition() {
 #[test]
 fn a_write_is_repeated_only_while_its_conditions_hold() {
     let mut world = with_migration();
-    assert!(matches!(world.step(), Action::Write(_)));
+    assert!(matches!(world.step(), Action::Perform(Operation::Write(_))));
     world.response = Some(Response::InDoubt);
     world.service("db").tasks[0].blocker = Some(Blocker::StaleReport);
     assert!(matches!(
@@ -91,7 +91,9 @@ fn only_a_required_dependency_fails_the_release() {
     world.plan.steps[2].dependencies[0].is_required = false;
     world.run(2);
     world.set("migrate", TaskState::Failed, None);
-    assert!(matches!(world.step(), Action::Write(write) if write.ignored.len() == 1));
+    assert!(
+        matches!(world.step(), Action::Perform(Operation::Write(write)) if write.ignored.len() == 1)
+    );
 }
 
 #[test]

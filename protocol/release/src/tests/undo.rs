@@ -52,7 +52,7 @@ fn a_password_that_a_staying_service_has_replaced_does_not_return() {
     assert_eq!(undo.rebased["web"], with_secret(site("web", "1"), "new"));
 
     // If that does not work either, the old one returns after all.
-    let fallback = &undo.plan(Vec::new()).members[0];
+    let fallback = &undo.plan(&Plan::default(), &[]).members[0];
     assert_eq!(
         fallback.previous,
         Some(with_secret(site("web", "1"), "old"))
@@ -66,7 +66,7 @@ fn a_password_that_still_works_returns() {
         undo.returning,
         [("web".to_owned(), Some(with_secret(site("web", "1"), "old")))]
     );
-    assert_eq!(undo.plan(Vec::new()).members, []);
+    assert_eq!(undo.plan(&Plan::default(), &[]).members, []);
     assert!(undo.rebased.is_empty());
 }
 

@@ -4,10 +4,10 @@ use super::*;
 fn writing() -> (World, ServiceWrite) {
     let mut world = World::new(&[server("app", "1")]);
     world.change(server("app", "2"));
-    let Action::Write(write) = world.step() else {
+    let Action::Perform(Operation::Write(write)) = world.step() else {
         panic!("nothing is written");
     };
-    (world, write)
+    (world, *write)
 }
 
 #[test]

@@ -78,6 +78,11 @@ impl ActiveFaults {
         self.inject(sim, host, Kind::PowerLoss, REBOOT);
     }
 
+    /// Kills a daemon, which stays away until its leases have moved.
+    pub(super) fn crash_daemon(&mut self, sim: &mut Sim, host: usize) {
+        self.inject(sim, host, Kind::DaemonCrash, 10);
+    }
+
     fn inject(&mut self, sim: &mut Sim, host: usize, kind: Kind, seconds: u64) {
         if self.by_host.contains_key(&host) {
             return;

@@ -1,4 +1,4 @@
-//! Turns a user's draft, or an undo, into the plan of a release. It stands in for the client's planner.
+//! Turns a user's draft into the plan of a release. It stands in for the client's planner.
 
 use std::collections::BTreeSet;
 
@@ -6,9 +6,9 @@ use shoal_control::state::store::Store;
 use shoal_protocol::docker_api::{ServiceState, ServiceStates};
 use shoal_protocol::spec::ServiceSpec;
 use shoal_protocol::value::UpdateState;
-use shoal_release::{Change, Member, OnFailure, Plan, RouteRules, Step, Undo, is_same_version};
+use shoal_release::{Change, Member, OnFailure, Plan, Purpose, RouteRules, Step, is_same_version};
 
-use super::driver::find;
+use super::client::find;
 use super::stack::{ROUTE, Service, Stack, Versions};
 use super::user::{Draft, Kind};
 
@@ -26,7 +26,15 @@ pub(super) fn of_draft(
     stack: &Stack,
     snapshot: &Snapshot<'_>,
 ) -> Plan {
-    let mut plan = Plan::default();
+    let mut plan = Plan {
+        purpose: match draft.kind {
+            Kind::Rollback => Purpose::Rollback,
+            Kind::Deployment | Kind::Repair => Purpose::Deployment,
+        },
+        has_holds: true,
+        has_exclusion: true,
+        ..Plan::default()
+    };
     for (&service, &version) in &draft.versions {
         let state = find(snapshot.states, service);
         // An older migration does not run again.
@@ -59,18 +67,6 @@ pub(super) fn of_draft(
 
     plan.routes = route_rules(&plan, draft.kind, snapshot.is_site_working);
     plan
-}
-
-/// Plans the release that carries out an undo.
-pub(super) fn of_undo(undo: &Undo, states: &ServiceStates, store: &Store) -> Plan {
-    let mut steps = Vec::new();
-    for (name, spec) in &undo.returning {
-        let spec = spec.clone().expect("no service is added to the stack");
-        let mut step = step(spec, find(states, Service::named(name)));
-        prefer_rollback(&mut step, store);
-        steps.push(step);
-    }
-    undo.plan(steps)
 }
 
 fn step(mut spec: ServiceSpec, state: Option<&ServiceState>) -> Step {
@@ -127,7 +123,7 @@ fn route_rules(plan: &Plan, kind: Kind, is_site_working: bool) -> RouteRules {
         sites: BTreeSet::from_iter(
             (changes_site && kind != Kind::Rollback).then(|| Service::Front.name()),
         ),
-        exempt: BTreeSet::new(),
         warms_up: true,
+        ..RouteRules::default()
     }
 }

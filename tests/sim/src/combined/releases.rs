@@ -3,14 +3,18 @@
 use rand::RngExt;
 use rand::rngs::StdRng;
 use shoal_protocol::docker_api::ServiceStates;
+use shoal_protocol::stack::{ReleaseState, StackRecord};
+use shoal_protocol::write::stack::{Advance, Effect};
 use shoal_protocol::{TaskState, Time};
-use shoal_release::{Cause, CheckOutcome, Failure, Outcome, Undo};
+use shoal_release::report::{Diagnosis, Event, Report};
+use shoal_release::{Cause, CheckOutcome, Failure, Step, StoredPlan};
 
-use super::driver::{self, Driver, Progress};
+use super::client::{self, Client};
+use super::holders::Holders;
 use super::migrations::Migrations;
 use super::oracle::{self, Oracle};
 use super::plans::{self, Snapshot};
-use super::stack::{self, PASSWORDS, Service, Stack, Version, Versions};
+use super::stack::{self, FIRST_RELEASE, PASSWORDS, Service, Stack, Version, Versions};
 use super::user::{Draft, Kind, User};
 use super::visitors::Visitors;
 use crate::{Invariant, Program, Sim, Situation, Wanted, trace};
@@ -19,8 +23,12 @@ use crate::{Invariant, Program, Sim, Situation, Wanted, trace};
 #[derive(Debug)]
 pub(super) struct Releases {
     stack: Stack,
-    user: User,
+    pub(super) user: User,
     pub(super) visitors: Visitors,
+    holders: Holders,
+    next_id: u64,
+    /// The stored state of the last release that has ended.
+    pub(super) last_result: ReleaseState,
     current: Option<Command>,
     /// The failure of a visitor in the last second.
     outage: Option<String>,
@@ -33,10 +41,12 @@ pub(super) struct Releases {
 #[derive(Debug)]
 struct Command {
     draft: Draft,
-    driver: Driver,
+    client: Client,
     oracle: Oracle,
-    /// The versions that its undo promises, once it has failed.
-    left: Option<Versions>,
+    /// The number of its events that the user has seen.
+    seen: usize,
+    /// The steps of the last undo that a holder has planned.
+    undo: Option<Vec<Step>>,
 }
 
 impl Releases {
@@ -51,6 +61,9 @@ impl Releases {
             stack,
             user: User::new(),
             visitors: Visitors::default(),
+            holders: Holders::default(),
+            next_id: FIRST_RELEASE,
+            last_result: ReleaseState::default(),
             current: None,
             outage: None,
             quiet_from: sim.now,
@@ -82,11 +95,23 @@ impl Releases {
         }
     }
 
+    /// Begins a certain release in a cluster that has recovered.
+    pub(super) fn begin_draft(&mut self, sim: &mut Sim, draft: Draft) {
+        let states = snapshot(sim, 0).expect("the cluster has recovered");
+        self.run(sim, 0, draft, &states);
+    }
+
+    /// Returns true while a command has no result.
+    pub(super) fn is_running(&self) -> bool {
+        self.current.is_some()
+    }
+
     fn run(&mut self, sim: &mut Sim, peer: usize, draft: Draft, states: &ServiceStates) {
         let snapshot = Snapshot {
             states,
             store: sim.hosts[peer].store(),
-            is_site_working: driver::check(sim, peer, &self.visitors) == CheckOutcome::Passed,
+            is_site_working: CheckOutcome::of(self.visitors.check(sim, peer).as_ref())
+                == CheckOutcome::Passed,
         };
         let served = &self.user.served;
         let mut plan = plans::of_draft(&draft, served, &self.stack, &snapshot);
@@ -97,11 +122,29 @@ impl Releases {
         trace::at(sim.now.0, peer);
         tracing::info!(?draft, "a release begins");
         self.current = Some(Command {
-            driver: Driver::new(peer, plan, sim.now),
+            client: Client::new(self.next_id, peer, plan),
             oracle: Oracle::new(&draft, served, &self.visitors.schema),
             draft,
-            left: None,
+            seen: 0,
+            undo: None,
         });
+        self.next_id += 1;
+    }
+
+    /// Lets the holder of the catalog lease work until `end` at most. `on_step` gets its host after each step that it has sent.
+    pub(super) fn run_holders(
+        &mut self,
+        sim: &mut Sim,
+        end: Time,
+        mut on_step: impl FnMut(&mut Sim, usize),
+    ) {
+        self.holders
+            .run(sim, &self.visitors, end, |sim, host, advance| {
+                if let Some(command) = &mut self.current {
+                    command.on_step(sim, advance, &mut self.migrations);
+                }
+                on_step(sim, host);
+            });
     }
 
     /// Lets visitors and the command act for one second. `is_calm` is false while a fault may have an effect.
@@ -125,71 +168,54 @@ impl Releases {
         let outage = outage.filter(|_| command.draft.kind != Kind::Repair);
         command.oracle.step(sim, outage);
 
-        match command.driver.step(sim, &self.visitors) {
-            Some(Progress::Writes(service)) if command.left.is_none() => {
-                command.oracle.on_write(sim, service, &self.migrations);
+        if let Some(record) = command.client.step(sim) {
+            let report: Report =
+                serde_json::from_str(&record.snapshot.report).expect("the report is readable");
+            for event in report.events.iter().skip(command.seen) {
+                on_event(sim, &command, event);
             }
-            Some(Progress::Undoes(causes, undo)) => self.on_undo(sim, &mut command, &causes, &undo),
-            Some(Progress::Ended(outcome)) => return self.finish(sim, command, outcome),
-            Some(Progress::Writes(_)) | None => {}
+            command.seen = command.seen.max(report.events.len());
+            if !record.is_active() {
+                return self.finish(sim, command, &record, &report);
+            }
         }
         self.current = Some(command);
     }
 
-    fn on_undo(&self, sim: &mut Sim, command: &mut Command, causes: &[Cause], undo: &Undo) {
-        tracing::info!(?causes, ?undo.staying, ?undo.replaced, "a release is undone");
-        if command.left.is_some() {
-            sim.cover(Situation::OldPasswordRestored);
-        } else {
-            on_failure(sim, command, causes);
-        }
-        if undo.replaced.iter().any(|secret| secret.is_kept) {
-            sim.cover(Situation::NewPasswordKept);
-        }
-
-        let left = command.left.get_or_insert_with(|| self.user.served.clone());
-        for (name, _) in &undo.staying {
-            let service = Service::named(name);
-            left.insert(service, command.draft.versions[&service]);
-        }
-        for (name, spec) in &undo.returning {
-            let spec = spec.as_ref().expect("no service is added to the stack");
-            let version = Version::of(&spec.task_template.container_spec);
-            left.insert(Service::named(name), version);
-        }
-    }
-
-    fn finish(&mut self, sim: &mut Sim, command: Command, outcome: Outcome) {
-        tracing::info!(?outcome, is_undo = command.left.is_some(), "a release ends");
+    /// Lets the user believe the stored result.
+    fn finish(&mut self, sim: &mut Sim, command: Command, record: &StackRecord, report: &Report) {
+        let progress = &record.current.progress;
+        tracing::info!(?progress, "a release ends");
         let oracle = &command.oracle;
         self.quiet_from = sim.now + oracle.aftermath();
+        self.last_result = progress.state;
         sim.cover(if oracle.is_calm {
             Situation::ReleaseWithoutFault
         } else {
             Situation::ReleaseWithFault
         });
 
-        match (outcome, &command.left) {
-            (Outcome::Succeeded, None) => {
+        match (progress.state, report.diagnosis()) {
+            (ReleaseState::Succeeded, None) => {
                 oracle.on_success(sim, &command.draft.versions);
                 sim.cover(self.kind_of_success(&command.draft));
                 self.user.on_success(command.draft);
             }
-            (Outcome::Succeeded, Some(left)) => {
+            (ReleaseState::Undone, Some(diagnosis)) => {
                 sim.cover(match command.draft.kind {
                     Kind::Rollback => Situation::RollbackUndone,
                     Kind::Deployment | Kind::Repair => Situation::ReleaseUndone,
                 });
-                self.user.on_undo(left.clone());
+                self.user
+                    .on_undo(command.versions_left(diagnosis, &self.user.served));
             }
-            (Outcome::Failed(causes), None) => {
-                on_failure(sim, &command, &causes);
-                self.user.needs_repair = true;
+            (ReleaseState::Failed, Some(Diagnosis { undo: None, .. })) => {
+                self.user.needs_repair = true
             }
             // Nobody else changes a version, and only a fault keeps an undo from its end.
-            (outcome, _) => {
-                if oracle.is_calm || matches!(outcome, Outcome::Overtaken(_)) {
-                    let detail = format!("{outcome:?} is reported for {oracle:?}");
+            (state, _) => {
+                if oracle.is_calm || state != ReleaseState::Failed {
+                    let detail = format!("{progress:?} is reported for {oracle:?}");
                     sim.violate(Invariant::ReportedCauseIsTrue, detail);
                 }
                 self.user.needs_repair = true;
@@ -230,6 +256,67 @@ impl Releases {
     }
 }
 
+impl Command {
+    /// Checks a step that a holder is sending.
+    fn on_step(&mut self, sim: &mut Sim, advance: &Advance, migrations: &mut Migrations) {
+        if let Some(plan) = &advance.plan {
+            self.undo = Some(
+                StoredPlan::decode(plan)
+                    .expect("the plan is readable")
+                    .plan
+                    .steps,
+            );
+        }
+        let (Effect::Services(write), ReleaseState::Running) =
+            (&advance.effect, advance.progress.state)
+        else {
+            return;
+        };
+
+        migrations.step(sim);
+        for service in Service::ALL {
+            if write.changes.iter().any(|change| change.id == service.id()) {
+                self.oracle.on_write(sim, service, migrations);
+            }
+        }
+    }
+
+    /// Returns the versions that a completed undo promises.
+    fn versions_left(&self, diagnosis: &Diagnosis, served: &Versions) -> Versions {
+        let mut left = served.clone();
+        for (name, _) in diagnosis.undo.iter().flat_map(|undo| &undo.staying) {
+            let service = Service::named(name);
+            left.insert(service, self.draft.versions[&service]);
+        }
+        for spec in self.undo.iter().flatten().map(|step| &step.spec) {
+            left.insert(
+                Service::named(&spec.name),
+                Version::of(&spec.task_template.container_spec),
+            );
+        }
+        left
+    }
+}
+
+fn on_event(sim: &mut Sim, command: &Command, event: &Event) {
+    tracing::info!(?event, "the release reports");
+    if let Event::Undoing {
+        is_fallback: true, ..
+    } = event
+    {
+        sim.cover(Situation::OldPasswordRestored);
+    }
+    let Event::Failed(diagnosis) = event else {
+        return;
+    };
+
+    on_failure(sim, command, &diagnosis.causes);
+    let mut replaced = diagnosis.undo.iter().flat_map(|undo| &undo.replaced);
+    if replaced.any(|secret| secret.is_kept) {
+        sim.cover(Situation::NewPasswordKept);
+    }
+}
+
 fn on_failure(sim: &mut Sim, command: &Command, causes: &[Cause]) {
     command.oracle.on_failure(sim, causes);
     if command.oracle.is_good() {
@@ -249,8 +336,8 @@ fn on_failure(sim: &mut Sim, command: &Command, causes: &[Cause]) {
 
 /// Reads the stack through a peer; `None` if a command would wait, for a quorum or for the end of a migration.
 fn snapshot(sim: &Sim, peer: usize) -> Option<ServiceStates> {
-    let states = driver::observe(sim, peer).filter(|states| states.has_quorum)?;
-    let is_migrating = driver::find(&states, Service::Migration).is_some_and(|migration| {
+    let states = client::observe(sim, peer).filter(|states| states.has_quorum)?;
+    let is_migrating = client::find(&states, Service::Migration).is_some_and(|migration| {
         let mut tasks = migration.tasks.iter();
         tasks.any(|task| {
             task.is_wanted()
@@ -271,8 +358,8 @@ fn snapshot(sim: &Sim, peer: usize) -> Option<ServiceStates> {
 }
 
 fn scale_backend(sim: &mut Sim, peer: usize, replicas: u64) {
-    let states = driver::observe(sim, peer).unwrap_or_default();
-    let Some(backend) = driver::find(&states, Service::Backend) else {
+    let states = client::observe(sim, peer).unwrap_or_default();
+    let Some(backend) = client::find(&states, Service::Backend) else {
         return;
     };
 

@@ -1,18 +1,27 @@
 //! The services of the scenario, with the settings that `shoal stack deploy` gives them.
 
 use std::collections::BTreeMap;
+use std::sync::LazyLock;
 
 use rand::RngExt;
 use rand::rngs::StdRng;
 use serde_json::{Value, json};
 use shoal_protocol::labels::table;
-use shoal_protocol::spec::{ContainerSpec, ServiceSpec, guard, image_volumes, node_loss};
+use shoal_protocol::spec::{
+    ContainerSpec, LABEL_STACK, ServiceSpec, guard, image_volumes, node_loss,
+};
 use shoal_protocol::write::Write;
 use shoal_protocol::{Kind, ObjectId, ServiceId};
-use shoal_release::{Dependency, Need, OnFailure};
+use shoal_release::{Dependency, Need, OnFailure, new_service_id};
 
 use crate::containers::Container;
 use crate::{Program, Sim};
+
+/// The name of the stack.
+pub(super) const STACK: &str = "shop";
+
+/// The identifier of the release that creates the services.
+pub(super) const FIRST_RELEASE: u64 = 1;
 
 /// The volume of [`Service::Database`].
 pub(super) const VOLUME: &str = "db";
@@ -30,7 +39,7 @@ const WORKER_GRACE: u64 = 100;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Service {
     /// Has a named volume with a standby copy, and a password.
-    Database = 1,
+    Database,
     /// Keeps its data in the volume of its image.
     Queue,
     /// Runs once before each new backend or worker.
@@ -54,7 +63,10 @@ impl Service {
     ];
 
     pub(super) fn id(self) -> ServiceId {
-        ServiceId(self as u128)
+        static IDS: LazyLock<[ServiceId; 6]> = LazyLock::new(|| {
+            Service::ALL.map(|service| new_service_id(FIRST_RELEASE, &service.name()))
+        });
+        IDS[self as usize]
     }
 
     pub(super) fn name(self) -> String {
@@ -239,6 +251,7 @@ impl Stack {
             }
         }
 
+        spec["Labels"][LABEL_STACK] = STACK.into();
         let spec: ServiceSpec = serde_json::from_value(spec).expect("the spec is valid");
         spec.as_shown()
     }

@@ -6,6 +6,7 @@ use rand::seq::IndexedRandom;
 
 use super::stack::{PASSWORDS, Service, Version, Versions};
 use super::visitors::Schema;
+use crate::Program;
 
 /// The chance in percent that a deployment changes a service.
 const CHANGES: [(Service, u32); 5] = [
@@ -60,12 +61,40 @@ impl User {
         if self.needs_repair {
             return self.repair();
         }
-        let Some(mut versions) = self.earlier.take_if(|_| random.random_ratio(1, 3)) else {
-            return self.draw_deployment(random);
-        };
+        if self.earlier.is_some() && random.random_ratio(1, 3) {
+            self.rollback(schema, || random.random())
+        } else {
+            self.draw_deployment(random)
+        }
+    }
 
+    /// Returns the deployment of a new application and front. Its backend runs this program.
+    pub(super) fn deployment(&mut self, backend: Program) -> Draft {
+        self.last_number += 1;
+        let mut versions = self.served.clone();
+        for (service, version) in versions.range_mut(Service::Migration..) {
+            version.number = self.last_number;
+            version.program = if *service == Service::Backend {
+                backend
+            } else {
+                service.good_programs()[0]
+            };
+        }
+        Draft {
+            kind: Kind::Deployment,
+            versions,
+        }
+    }
+
+    /// Returns the rollback of the last deployment. If that has changed the backend, `breaks_earlier` is asked.
+    pub(super) fn rollback(
+        &mut self,
+        schema: &mut Schema,
+        breaks_earlier: impl FnOnce() -> bool,
+    ) -> Draft {
+        let mut versions = self.earlier.take().expect("a deployment has succeeded");
         let backend = versions[&Service::Backend].number;
-        if backend != self.served[&Service::Backend].number && random.random() {
+        if backend != self.served[&Service::Backend].number && breaks_earlier() {
             schema.retire(backend);
         }
         versions.insert(Service::Migration, self.served[&Service::Migration]);

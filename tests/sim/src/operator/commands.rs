@@ -124,6 +124,7 @@ pub(super) fn is_drawn(write: &Write) -> bool {
         | Write::RunForIngressNodes { .. }
         | Write::Release(_)
         | Write::Hold { .. }
+        | Write::Stack { .. }
         | Write::Rebalance { .. } => false,
         // These touch no task and no volume.
         Write::ResealCredentials { .. }

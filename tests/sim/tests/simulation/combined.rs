@@ -19,3 +19,20 @@ fn releases_and_restores_report_true_results_whatever_fails() {
     }
     assert_covered(&coverage, Scenario::Combined.required());
 }
+
+#[test]
+fn a_release_ends_whole_whoever_dies_after_whichever_step() {
+    let mut coverage = Coverage::default();
+    // Each kind of release and each victim once. `scripts/sim 0 15 --scenario interruptions` runs all combinations.
+    for seed in replayed_seed().map_or(vec![0, 5, 11, 14], |seed| vec![seed]) {
+        let report = Scenario::Interruptions.run(Scenario::Interruptions.options(seed));
+
+        assert_eq!(
+            report.violations,
+            [],
+            "replay: scripts/sim {seed} --scenario interruptions --log info"
+        );
+        coverage.merge(&report.coverage);
+    }
+    assert_covered(&coverage, Scenario::Interruptions.required());
+}

@@ -424,7 +424,8 @@ fn history_follows_the_cluster_and_a_rollback_can_name_a_commit() -> Result<()> 
             kill_process(Pid::from_child(&client), Signal::INT)?;
             let told = String::from_utf8(client.wait_with_output()?.stderr)?;
             ensure!(
-                told.contains("The cluster continues with shop_migrate, shop_web"),
+                told.contains("shoal stack watch shop")
+                    && told.contains("shoal stack rollback shop"),
                 "{told}"
             );
 

@@ -1,41 +1,38 @@
-//! Drives a [`Release`]: observes the stack, performs the writes that it asks for, and shows its progress. Decides nothing.
+//! Drives an [`Execution`] in a cluster that cannot: observes the stack, and performs the operations that it asks for.
+//! Decides nothing. After an interruption, the changes so far stay.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use shoal_protocol::docker_api::{KnownError, ServiceStates};
+use shoal_release::report::Report;
 use shoal_release::{
-    Action, Cause, Observed, Outcome, Release, Response, ServiceWrite, Undo, Verdict, Wait,
+    Change, Context, Execution, Group, Next, Observed, Operation, Outcome as Ending, Plan, Purpose,
+    Response, ServiceWrite, Wait,
 };
 use tokio::time::sleep;
 
-use super::Executor;
 use super::handover::Holds;
-use super::legacy_handover::Versions;
-use super::objects::NewIds;
+use super::legacy_handover::{self, LegacyHandover};
+use super::{Executor, Made, failed, warn_of_volumes};
 use crate::commands::route::deployed::Checker;
+use crate::commands::stack::migrate_data;
+use crate::commands::stack::narrator::Narrator;
+use crate::commands::stack::outcome::Outcome;
 use crate::error::CliError;
 use crate::output::warn;
 use crate::progress::observer::{Observer, Scope};
-use crate::progress::{self, Clock, Display, OUTAGE_RETRY_DELAY, POLL_INTERVAL, through_outage};
+use crate::progress::{OUTAGE_RETRY_DELAY, POLL_INTERVAL, through_outage};
 
 /// Time for which the requests around a release are repeated while the daemon is out of reach.
 pub(super) const OUTAGE_MAX: Duration = Duration::from_secs(5 * 60);
 
-/// How a release has ended for this client.
-pub(super) enum End {
-    Finished(Outcome),
-    Undo(Vec<Cause>, Box<Undo>),
-    /// The user has pressed Ctrl-C after the last write.
-    Interrupted,
-}
-
 /// One run of a release.
-pub(super) struct Driver<'a> {
+struct Driver<'a> {
     executor: &'a Executor<'a>,
     checker: &'a Checker<'a>,
-    clock: Clock,
-    release: Release,
+    holds: &'a Holds<'a>,
+    execution: Execution,
+    narrator: Narrator,
     observer: Observer<'a>,
     /// The last observation.
     states: ServiceStates,
@@ -44,116 +41,107 @@ pub(super) struct Driver<'a> {
     wait: Option<Wait>,
     /// True while a newer command may supersede this one.
     is_supersedable: bool,
-    /// The display of each service that is waited for, with the verdict that it shows.
-    displays: BTreeMap<String, (Display, Verdict)>,
 }
 
-impl<'a> Driver<'a> {
-    pub(super) fn new(
-        executor: &'a Executor<'a>,
-        checker: &'a Checker<'a>,
-        plan: shoal_release::Plan,
-    ) -> Self {
-        let clock = checker.clock();
-        Self {
-            executor,
-            checker,
-            clock,
-            release: Release::new(plan, clock.now()),
-            observer: Observer::new(executor.client, Scope::Stack(&executor.plan.stack)),
-            states: ServiceStates::default(),
-            response: None,
-            wait: None,
-            is_supersedable: false,
-            displays: BTreeMap::new(),
-        }
-    }
+/// Carries out a release and its undo.
+pub(super) async fn run(executor: &Executor<'_>, plan: Plan) -> Result<Made, CliError> {
+    let checker = Checker::new(executor.client);
+    let holds = Holds::new(executor.client);
+    let mut driver = Driver {
+        executor,
+        checker: &checker,
+        holds: &holds,
+        execution: Execution::new(plan, checker.clock().now()),
+        narrator: Narrator::of_plan(executor.plan, executor.args.quiet),
+        observer: Observer::new(executor.client, Scope::Stack(&executor.plan.stack)),
+        states: ServiceStates::default(),
+        response: None,
+        wait: None,
+        is_supersedable: false,
+    };
 
-    pub(super) fn steps_written(&self) -> usize {
-        self.release.steps_written()
-    }
+    let driven = tokio::select! {
+        biased;
+        driven = driver.drive() => driven,
+        never = holds.renew() => match never {},
+        never = checker.run() => match never {},
+    };
+    holds.end_all().await;
+    driver.narrator.finish_displays();
+    driven?;
+    driver.conclude().await
+}
 
-    /// Runs the release until all its steps are written. Returns its end if that comes first.
-    pub(super) async fn write(&mut self, ids: &NewIds<'_>) -> Result<Option<End>, CliError> {
-        let checker = self.checker;
-        let holds = Holds::new(self.executor.client);
-        let end = tokio::select! {
+impl Driver<'_> {
+    /// Runs the release to its end, or until Ctrl-C.
+    async fn drive(&mut self) -> Result<(), CliError> {
+        self.write_until(|report| report.is_written || report.diagnosis().is_some())
+            .await?;
+
+        // As with Docker's client, Ctrl-C after the last write is no error.
+        tokio::select! {
             biased;
-            end = self.write_steps(&holds, ids) => end,
-            never = holds.renew() => match never {},
-            never = checker.run() => match never {},
-        };
-        holds.end_all().await;
-        end
+            _ = tokio::signal::ctrl_c() => return Ok(()),
+            watched = self.run_until(|report| report.diagnosis().is_some()) => watched?,
+        }
+        self.write_until(|_| false).await
     }
 
-    /// Runs the rest of the release.
-    pub(super) async fn watch(&mut self) -> Result<End, CliError> {
-        let names = Vec::from_iter(self.release.monitors().map(|(name, _)| name));
-        if !self.executor.args.quiet {
-            for (name, display) in names.iter().zip(Display::for_services(&names)) {
-                self.displays
-                    .insert((*name).to_owned(), (display, Verdict::Starting));
+    /// Like [`Self::run_until`], but returns after a signal, so that the holds are ended.
+    async fn write_until(&mut self, is_done: impl Fn(&Report) -> bool) -> Result<(), CliError> {
+        if self.execution.plan().has_holds {
+            self.executor
+                .lock
+                .until_interrupted(self.run_until(is_done))
+                .await
+        } else {
+            self.run_until(is_done).await
+        }
+    }
+
+    async fn run_until(&mut self, is_done: impl Fn(&Report) -> bool) -> Result<(), CliError> {
+        while !is_done(self.execution.report()) && self.execution.report().conclusion.is_none() {
+            let next = self.step().await?;
+            let ending = self
+                .execution
+                .report()
+                .conclusion
+                .as_ref()
+                .map(|end| &end.outcome);
+            if !matches!(next, Next::Wait(_)) && ending != Some(&Ending::Unknown) {
+                self.take_back_lock().await?;
             }
-        }
 
-        let checker = self.checker;
-        let end = tokio::select! {
-            biased;
-            _ = tokio::signal::ctrl_c() => Ok(End::Interrupted),
-            end = self.watch_services() => end,
-            never = checker.run() => match never {},
-        };
-        for (display, _) in self.displays.values_mut() {
-            display.finish();
-        }
-        end
-    }
-
-    async fn write_steps(
-        &mut self,
-        holds: &Holds<'_>,
-        ids: &NewIds<'_>,
-    ) -> Result<Option<End>, CliError> {
-        let mut versions = Versions::new();
-        loop {
-            match self.step().await? {
-                Action::Write(write) => self.perform(&write, holds, &mut versions, ids).await?,
-                Action::Wait(wait) if self.steps_written() < self.executor.plan.services.len() => {
-                    self.pause(wait).await?
+            match next {
+                Next::Perform(Operation::Write(write))
+                    if legacy_handover::is_needed(self.execution.plan(), write.step) =>
+                {
+                    self.hand_over(&write).await?;
                 }
-                // The release returns these again.
-                Action::Wait(_) | Action::PullImages => return Ok(None),
-                Action::Undo(causes, undo) => {
-                    return self.end(End::Undo(causes, undo)).await.map(Some);
+                Next::Perform(operation) => {
+                    self.tell().await?;
+                    let result = self.perform(&operation).await;
+                    self.respond(result).await?;
                 }
-                Action::Finish(outcome) => return self.end(End::Finished(outcome)).await.map(Some),
+                Next::Wait(wait) => self.pause(wait).await?,
+                Next::Undo | Next::Finish => self.holds.end_all().await,
             }
+            self.tell().await?;
         }
+        Ok(())
     }
 
-    async fn watch_services(&mut self) -> Result<End, CliError> {
-        loop {
-            let action = self.step().await?;
-            self.show();
-            match action {
-                Action::Write(_) => unreachable!("all steps are written"),
-                Action::Wait(wait) => self.pause(wait).await?,
-                Action::PullImages => {
-                    let pulled = self.executor.pull_idle_images().await;
-                    self.respond(pulled).await?;
-                }
-                Action::Undo(causes, undo) => return self.end(End::Undo(causes, undo)).await,
-                Action::Finish(outcome) => return self.end(End::Finished(outcome)).await,
-            }
-        }
+    async fn tell(&mut self) -> Result<(), CliError> {
+        let report = self.execution.report();
+        self.narrator
+            .tell(self.executor.client, report, &self.states)
+            .await
     }
 
-    async fn step(&mut self) -> Result<Action, CliError> {
+    async fn step(&mut self) -> Result<Next, CliError> {
         let is_observed = match self.observer.read().await {
             Ok(states) => {
-                self.checker
-                    .follow(states.services.iter().map(|service| &service.spec));
+                self.checker.follow(self.execution.checks(&states));
                 self.states = states;
                 true
             }
@@ -167,48 +155,73 @@ impl<'a> Driver<'a> {
             checks: &self.checker.checks(),
             response: response.as_ref(),
         };
-        Ok(self.release.step(observed, self.clock.now()))
+        Ok(self.execution.step(observed, self.checker.clock().now()))
     }
 
-    async fn perform(
-        &mut self,
-        write: &ServiceWrite,
-        holds: &Holds<'_>,
-        versions: &mut Versions,
-        ids: &NewIds<'_>,
-    ) -> Result<(), CliError> {
-        self.wait = None;
-        self.take_back_lock().await?;
-        for cause in &write.ignored {
-            if let Cause::Dependency {
-                service,
-                dependency,
-                need,
-                failure,
-                ..
-            } = cause
-            {
-                warn(&[format!(
-                    "continuing with {service}, although {dependency} did not {need}: {failure}"
-                )]);
-            }
-        }
-
+    async fn perform(&self, operation: &Operation) -> Result<(), CliError> {
         let executor = self.executor;
-        let result = executor.take_step(write, holds, versions, ids).await;
-        if !executor.is_handover(write.step, holds, versions) {
-            return self.respond(result).await;
+        match operation {
+            Operation::Write(write) => self.write(write).await,
+            Operation::Stop(ids) => self.holds.stop(ids).await,
+            Operation::Copy(_, copy) => {
+                // A copy is several requests, which cannot be repeated as one.
+                let copied = migrate_data::copy(executor.client, copy, executor.args.quiet).await;
+                copied.map_err(|error| {
+                    CliError::Failed(failed("copy data to volume", &copy.volume)(error).to_string())
+                })
+            }
+            Operation::Pull(pulls) => executor.pull(pulls).await,
+            Operation::Remove(removals) => executor.remove_services(removals).await,
         }
+    }
 
-        // A handover is several requests, which cannot be repeated as one.
-        self.response = Some(match result {
+    async fn write(&self, write: &ServiceWrite) -> Result<(), CliError> {
+        let (executor, plan, edit) = (self.executor, self.execution.plan(), &write.edit);
+        self.expect_write(write);
+        match &write.context {
+            Context::Group(group) => executor.write_group(edit, group, plan, self.holds).await,
+            Context::Deferred => self.holds.end(edit).await,
+            // Docker's request for an update cannot skip the checks.
+            Context::Alone if plan.skips_checks && edit.change == Change::Update => {
+                executor
+                    .write_group(edit, &Group::default(), plan, self.holds)
+                    .await
+            }
+            Context::Alone => executor.write_service(edit, plan.purpose).await,
+        }
+    }
+
+    /// Performs a write that is several requests, which cannot be repeated as one.
+    async fn hand_over(&mut self, write: &ServiceWrite) -> Result<(), CliError> {
+        let handover = LegacyHandover {
+            executor: self.executor,
+            plan: self.execution.plan(),
+            states: &self.states,
+            write,
+        };
+        self.response = Some(match handover.run().await {
             Ok(()) => Response::Done,
             Err(error) if error.is_outage() || matches!(error, CliError::Exited(_)) => {
                 return Err(error);
             }
             Err(error) => Response::Refused(error.to_string()),
         });
+        self.expect_write(write);
         Ok(())
+    }
+
+    /// Counts a step as done for the message after Ctrl-C. The daemon completes a write even if its response cannot arrive.
+    fn expect_write(&self, write: &ServiceWrite) {
+        let mut message = vec!["Interrupted.".to_owned()];
+        if self.execution.plan().purpose == Purpose::Undo {
+            let stack = &self.executor.plan.stack;
+            message.push(format!(
+                "To finish the undo, run: shoal stack rollback {stack}"
+            ));
+        } else {
+            message.extend(self.executor.plan.describe_interruption(write.step + 1));
+        }
+        self.executor.lock.set_interrupt_message(message);
     }
 
     /// Keeps the result of a request for the next step.
@@ -230,18 +243,18 @@ impl<'a> Driver<'a> {
         Ok(())
     }
 
-    /// Says what the release waits for, and lets a newer command supersede it meanwhile.
+    /// Lets a newer command supersede the release while it waits, unless it is in the middle of a handover.
     async fn pause(&mut self, wait: Wait) -> Result<(), CliError> {
         if self.wait.as_ref() != Some(&wait) {
             match wait {
-                Wait::Cluster | Wait::Dependency { .. } => eprintln!("{wait}"),
+                Wait::Cluster => eprintln!("{wait}"),
                 Wait::Route(_) => self.checker.hurry(),
-                Wait::Service(_) => {}
+                Wait::Dependency { .. } | Wait::Stop(_) | Wait::Removal(_) | Wait::Service(_) => {}
             }
         }
 
-        if !self.is_supersedable && wait != Wait::Cluster {
-            let services = self.executor.changed_services();
+        if !self.is_supersedable && !matches!(wait, Wait::Cluster | Wait::Stop(_)) {
+            let services = Vec::from_iter(self.execution.report().outline.services());
             match self.executor.lock.announce(Some(&services)).await {
                 Err(error) if !error.is_outage() => return Err(error),
                 announced => self.is_supersedable = announced.is_ok(),
@@ -260,38 +273,49 @@ impl<'a> Driver<'a> {
 
     /// Fails if a newer command has taken over the stack. From now on, none can.
     async fn take_back_lock(&mut self) -> Result<(), CliError> {
+        self.wait = None;
         self.is_supersedable = false;
         through_outage(OUTAGE_MAX, async || self.executor.lock.stop_waiting().await).await
     }
 
-    async fn end(&mut self, end: End) -> Result<End, CliError> {
-        if !matches!(end, End::Finished(Outcome::Unknown)) {
-            self.take_back_lock().await?;
-        }
-        Ok(end)
-    }
+    /// Cleans up after the release, and prints its end.
+    async fn conclude(mut self) -> Result<Made, CliError> {
+        let (executor, report) = (self.executor, self.execution.report());
+        let Some(conclusion) = &report.conclusion else {
+            let plan = executor.plan;
+            eprintln!(
+                "Operation continuing in background.\nUse `shoal stack ps {}` to check progress.",
+                plan.stack
+            );
+            warn(&plan.describe_interruption(plan.services.len()));
+            return Ok(Made::Driven(Outcome::Detached, Ok(())));
+        };
 
-    fn show(&mut self) {
-        for (name, monitor) in self.release.monitors() {
-            let service = self
-                .states
-                .services
-                .iter()
-                .find(|service| service.spec.name == name);
-            let (Some(service), Some((display, shown))) = (service, self.displays.get_mut(name))
-            else {
-                continue;
-            };
-            if matches!(shown, Verdict::Converged | Verdict::Failed(_)) {
-                continue;
-            }
-
-            progress::show(display, name, service, shown, monitor);
-            shown.clone_from(monitor.verdict());
-            if matches!(shown, Verdict::Converged | Verdict::Failed(_)) {
-                display.conclude(*shown == Verdict::Converged);
-                display.finish();
-            }
+        let cleaned = executor
+            .clean_up(conclusion, &self.execution.plan().rebased)
+            .await;
+        if conclusion.outcome == Ending::Succeeded {
+            warn_of_volumes(executor.client, executor.plan, executor.cluster).await;
         }
+        let result = self
+            .narrator
+            .conclude(executor.client, report, conclusion, &self.states)
+            .await;
+
+        // Without an undo the services may still get ready, which the history then shows.
+        let outcome = match (
+            conclusion.label().map(Outcome::from_name),
+            &conclusion.outcome,
+        ) {
+            (Some(Outcome::Rejected), Ending::Failed(causes))
+                if conclusion.undo.is_none()
+                    && causes.iter().all(|cause| cause.culprit().is_some()) =>
+            {
+                Outcome::Failed
+            }
+            (None, _) | (_, Ending::Unknown) => Outcome::Failed,
+            (Some(outcome), _) => outcome,
+        };
+        Ok(Made::Driven(outcome, result.and(cleaned)))
     }
 }

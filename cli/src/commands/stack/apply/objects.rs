@@ -1,6 +1,6 @@
-//! Creates the networks, files and volumes of a plan, and removes what it leaves unused.
+//! Creates the networks, files and volumes of a plan.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use serde_json::Value;
 use shoal_protocol::Kind;
@@ -10,8 +10,8 @@ use super::{Executor, failed, print_line};
 use crate::client::escape;
 use crate::commands::stack::binds::{NewStorage, local};
 use crate::commands::stack::cluster::Cluster;
-use crate::commands::stack::plan::{self, RecordChange, Removal, versions};
-use crate::commands::stack::{rm, rollback_record};
+use crate::commands::stack::plan;
+use crate::commands::stack::rollback_record;
 use crate::error::CliError;
 use crate::output::warn;
 
@@ -63,7 +63,7 @@ impl Executor<'_> {
         Ok(created.id)
     }
 
-    async fn update_file(&self, kind: Kind, file: &File) -> Result<(), CliError> {
+    pub(super) async fn update_file(&self, kind: Kind, file: &File) -> Result<(), CliError> {
         let path = format!(
             "/{}s/{}/update?version={}",
             kind.name(),
@@ -97,65 +97,6 @@ impl Executor<'_> {
                 .map_err(failed("create volume", volume))?;
         }
         Ok(())
-    }
-
-    /// Removes pruned services and unused files, and marks the rollback record as finished or removes it.
-    pub(super) async fn clean_up(&self) -> Result<(), CliError> {
-        self.remove(&self.plan.pruned).await?;
-        if self.plan.record == RecordChange::Consume {
-            return self.remove_records(self.cluster).await;
-        }
-
-        // The snapshot in `self.cluster` predates the new rollback record and the services' new specs.
-        let current = Cluster::read(self.client, &self.plan.stack).await?;
-        self.mark_record_finished(&current).await?;
-        self.remove_unused_files(&current).await
-    }
-
-    pub(super) async fn mark_record_finished(&self, current: &Cluster) -> Result<(), CliError> {
-        let Some(mut record) = rollback_record::stored(current, &self.plan.stack)
-            .pop()
-            .cloned()
-        else {
-            return Ok(());
-        };
-
-        let labels = &mut record.spec.labels;
-        let removed = [
-            rollback_record::UNFINISHED_LABEL,
-            rollback_record::REFUSED_LABEL,
-        ]
-        .map(|label| labels.remove(label));
-        if removed != [None, None] {
-            self.update_file(Kind::Config, &record).await?;
-        }
-        Ok(())
-    }
-
-    async fn remove_unused_files(&self, current: &Cluster) -> Result<(), CliError> {
-        // The daemon decides which spec a service can roll back to, and does not protect the files of that spec.
-        let used: BTreeSet<&str> = current
-            .services
-            .values()
-            .flat_map(|service| service.previous_spec.iter().chain([&service.spec]))
-            .flat_map(|spec| versions::used_ids(spec, current))
-            .collect();
-
-        let mut unused = self.plan.unused_files.clone();
-        unused.retain(|file| !used.contains(&*file.id));
-        // The daemon may have dropped some already, to make room.
-        unused.retain(|file| current.files.values().any(|stored| stored.id == file.id));
-        self.remove(&unused).await
-    }
-
-    pub(super) async fn remove(&self, removals: &[Removal]) -> Result<(), CliError> {
-        if rm::remove_all(self.client, removals).await? {
-            return Ok(());
-        }
-        Err(CliError::Failed(format!(
-            "failed to remove some resources from stack: {}",
-            self.plan.stack
-        )))
     }
 
     pub(super) async fn remove_records(&self, cluster: &Cluster) -> Result<(), CliError> {

@@ -1,4 +1,4 @@
-//! Translates the plan of a command into that of the state machine which carries it out. Pure.
+//! Translates the plan of a command into that of the state machine which carries it out.
 
 use std::collections::BTreeSet;
 
@@ -6,63 +6,86 @@ use shoal_compose::Condition;
 use shoal_protocol::Level;
 use shoal_protocol::spec::FailureAction;
 use shoal_protocol::spec::schedule::Schedule;
-use shoal_release::{Change, Dependency, Need, RouteRules, Step};
+use shoal_release::{Change, Dependency, Need, Pull, Purpose, RouteRules, Step};
 
 use super::Executor;
+use super::driver::OUTAGE_MAX;
+use super::objects::NewIds;
 use crate::commands::route::deployed::Baseline;
-use crate::commands::stack::plan::{Action, RecordChange, ServiceStep, versions};
+use crate::commands::stack::build::is_on_a_node;
+use crate::commands::stack::plan::{Action, RecordChange, ServiceStep, handover, versions};
+use crate::error::CliError;
 
 impl Executor<'_> {
-    /// Returns the plan of a release that requires no route, and is not undone.
-    pub(super) fn release_plan(&self) -> shoal_release::Plan {
+    /// Returns the plan of the release, as the client would drive it. `ids` are those of the files that it has created.
+    pub(super) async fn release_plan(
+        &self,
+        baseline: &Baseline,
+        ids: &NewIds<'_>,
+    ) -> Result<shoal_release::Plan, CliError> {
         let sent_files = versions::sent_names(self.cluster, &self.plan.new_files);
-        shoal_release::Plan {
-            steps: self
-                .plan
-                .services
-                .iter()
-                .map(|step| self.release_step(step))
-                .collect(),
-            members: Vec::new(),
-            routes: RouteRules::default(),
+        let steps = self
+            .plan
+            .services
+            .iter()
+            .map(|step| self.release_step(step, ids));
+        let mut plan = shoal_release::Plan {
+            steps: steps.collect(),
             sent_files: sent_files.into_iter().map(str::to_owned).collect(),
-            pulls_images: self.idle_steps().next().is_some(),
+            pruned: handover::pruned_services(self.plan),
+            purpose: if self.is_rollback() {
+                Purpose::Rollback
+            } else {
+                Purpose::Deployment
+            },
+            skips_checks: self.args.skip_checks,
+            has_holds: self.cluster.has_level(Level::RELEASES),
+            has_exclusion: self.cluster.has_level(Level::MOUNTED_DATA),
             is_detached: self.args.detach,
             timeout: self.args.limit(),
+            outage_max: Some(OUTAGE_MAX),
+            ..shoal_release::Plan::default()
+        };
+
+        for spec in self.idle_steps().map(|step| &step.spec) {
+            let image = &spec.task_template.container_spec.image;
+            plan.pulls.push(Pull {
+                service: spec.name.clone(),
+                is_required: !is_on_a_node(self.client, image).await?,
+            });
         }
+        if self.is_checked() {
+            self.add_checks(&mut plan, baseline);
+        }
+        Ok(plan)
     }
 
-    /// Returns the plan of a release that is judged by its routes, and undone if it fails.
-    pub(super) fn checked_release_plan(&self, baseline: &Baseline) -> shoal_release::Plan {
+    /// Lets a release be judged by its routes, and undone if it fails.
+    fn add_checks(&self, plan: &mut shoal_release::Plan, baseline: &Baseline) {
         let release = &self.plan.release;
         let mut exempt =
-            BTreeSet::from_iter(self.plan.pruned.iter().map(|removal| removal.name.clone()));
-        for spec in self.plan.services.iter().map(|step| &step.spec) {
+            BTreeSet::from_iter(plan.pruned.iter().map(|removal| removal.name.clone()));
+        for spec in plan.steps.iter().map(|step| &step.spec) {
             if spec.update_policy().failure_action == FailureAction::Continue {
                 exempt.insert(spec.name.clone());
             }
         }
 
-        let has_changes = self
-            .plan
-            .services
-            .iter()
-            .any(|step| step.action != Action::Keep);
-        let routes = RouteRules {
+        let has_changes = plan.steps.iter().any(|step| step.change.has_new_spec());
+        let statuses = baseline.statuses.iter();
+        plan.routes = RouteRules {
             worked: baseline.statuses.keys().cloned().collect(),
+            statuses: statuses
+                .filter_map(|(name, status)| Some((name.clone(), (*status)?)))
+                .collect(),
             sites: release.sites.clone(),
             exempt,
             warms_up: has_changes || !release.members.is_empty(),
         };
 
         // A rollback only returns to the version that it has replaced if that was serving.
-        let is_undone = !self.is_rollback() || baseline.is_working;
-        let mut plan = shoal_release::Plan {
-            routes,
-            ..self.release_plan()
-        };
-        if !is_undone {
-            return plan;
+        if self.is_rollback() && !baseline.is_working {
+            return;
         }
 
         // The cluster's own rollback has no guard. While the site works, the earlier version has to prove itself.
@@ -75,7 +98,6 @@ impl Executor<'_> {
             }
         }
         plan.members.clone_from(&release.members);
-        plan
     }
 
     pub(super) fn is_rollback(&self) -> bool {
@@ -83,7 +105,7 @@ impl Executor<'_> {
     }
 
     /// Returns the steps whose image no task pulls now. The login may have expired by the time that one does.
-    pub(super) fn idle_steps(&self) -> impl Iterator<Item = &ServiceStep> {
+    fn idle_steps(&self) -> impl Iterator<Item = &ServiceStep> {
         self.plan.services.iter().filter(|step| {
             let spec = &step.spec;
             let is_new = step.action != Action::Keep || self.plan.release.has_member(&spec.name);
@@ -93,28 +115,39 @@ impl Executor<'_> {
         })
     }
 
-    fn release_step(&self, step: &ServiceStep) -> Step {
+    fn release_step(&self, step: &ServiceStep, ids: &NewIds<'_>) -> Step {
         let name = step.spec.name.as_str();
-        let is_partner = self
+        let before = self.cluster.services.get(name);
+        let mut partners = self
             .plan
             .services
             .iter()
-            .any(|other| other.partners().contains(name));
-        let has_requests = self.args.with_registry_auth || step.is_handover() || is_partner;
-        let before = self.cluster.services.get(name);
+            .flat_map(|other| other.handover.partners());
+        // The daemon does not reveal stored credentials, so they are sent for an unchanged service too.
+        let has_requests = self.args.with_registry_auth
+            || !step.handover.is_empty()
+            || partners.any(|other| other == name);
+
+        let (change, mut spec) = match before {
+            Some(running) if step.action == Action::Keep && has_requests => {
+                (Change::Refresh, running.spec.clone())
+            }
+            Some(_) | None => (step.action.into(), step.spec.clone()),
+        };
+        // Secrets and configs that this deployment creates had no ID when the plan was made.
+        for (kind, name, id) in versions::references(&mut spec) {
+            if let Some(new) = ids.get(&(kind, name)) {
+                id.clone_from(new);
+            }
+        }
 
         Step {
-            spec: step.spec.clone(),
+            spec,
             before: before.map(|service| (service.version.index, service.spec.clone())),
-            change: match step.action {
-                Action::Keep if has_requests => Change::Refresh,
-                Action::Keep => Change::Keep,
-                Action::Create => Change::Create,
-                Action::Update => Change::Update,
-                Action::Rollback => Change::Rollback,
-            },
+            change,
             dependencies: self.dependencies(step),
             is_migration: step.is_one_shot,
+            handover: step.handover.clone(),
         }
     }
 
@@ -131,7 +164,7 @@ impl Executor<'_> {
                 is_required: dependency.is_required,
             });
         }
-        if self.args.detach {
+        if self.args.detach && !self.is_submitted() {
             return dependencies;
         }
 

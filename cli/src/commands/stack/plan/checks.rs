@@ -1,7 +1,7 @@
 //! Checks a plan for mistakes whose fix depends on the Compose file. The daemon then reviews its writes: see
 //! [`super::review`].
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -12,46 +12,9 @@ use shoal_protocol::spec::{NodeNetwork, ServiceSpec, SpecError, rebalance, templ
 use shoal_protocol::{Kind, Level, LevelTooLow, labels};
 
 use super::error::{PlanError, ServiceError};
-use super::{Action, Plan, routes};
+use super::{Action, Plan};
 use crate::commands::stack::belongs;
 use crate::commands::stack::cluster::Cluster;
-
-/// Moves the removal of a pruned service before the step that takes over its port or its route, as after a rename.
-pub(super) fn remove_replaced_first(plan: &mut Plan, cluster: &Cluster) {
-    let mut first_claimant: BTreeMap<String, usize> = BTreeMap::new();
-    // In reverse, so that the entry of the earliest step overwrites the others.
-    for (index, step) in plan.services.iter().enumerate().rev() {
-        let before = cluster
-            .spec(&step.spec.name)
-            .map(claims)
-            .unwrap_or_default();
-        for claim in claims(&step.spec).difference(&before) {
-            first_claimant.insert(claim.clone(), index);
-        }
-        for port in routes::ports(&step.spec) {
-            first_claimant.insert(format!("port {port}"), index);
-        }
-    }
-
-    for removal in std::mem::take(&mut plan.pruned) {
-        let held = cluster.spec(&removal.name).map(claims).unwrap_or_default();
-        let claimants = held.iter().filter_map(|claim| first_claimant.get(claim));
-        match claimants.min() {
-            Some(index) => plan.services[*index].replaces.push(removal),
-            None => plan.pruned.push(removal),
-        }
-    }
-}
-
-/// Returns the ports and routes of a service.
-fn claims(spec: &ServiceSpec) -> BTreeSet<String> {
-    let ports = spec.endpoint_spec.ports.iter();
-    ports
-        .filter(|port| port.published_port != 0)
-        .map(|port| format!("port {}", port.published()))
-        .chain(routes::claims(spec))
-        .collect()
-}
 
 /// Checks the files and services of a plan. The error has all problems, one per line.
 pub(super) fn check(plan: &Plan, cluster: &Cluster) -> Result<(), PlanError> {

@@ -16,7 +16,7 @@ use super::diff::Change;
 use super::error::PlanError;
 use super::{
     Action, Plan, RecordChange, Removal, ServiceStep, checks, diff, exposed_secrets, guard,
-    handover, migrations, old_migrations, release, routes, versions, volumes,
+    handover, migrations, old_migrations, release, versions, volumes,
 };
 use crate::commands::service::split_volume_warnings;
 use crate::commands::stack::belongs;
@@ -99,7 +99,6 @@ pub(crate) fn plan(
     options.selection.drop_objects_of_others(&mut plan);
 
     changed.extend(plan_handovers(&departed, options, cluster, &mut plan)?);
-    routes::release_first(&mut plan, cluster);
 
     checks::check(&plan, cluster)?;
     volumes::check_external(&plan, cluster)?;
@@ -213,7 +212,6 @@ fn plan_handovers(
         }
     }
 
-    checks::remove_replaced_first(plan, cluster);
     handover::order(plan, &staying, cluster)?;
     if options.migrates {
         stop_former_names(plan, &staying);
@@ -221,7 +219,7 @@ fn plan_handovers(
 
     for spec in &staying {
         let mut steps = plan.services.iter();
-        if steps.any(|step| step.stops.contains(&spec.name)) {
+        if steps.any(|step| step.handover.stops.contains(&spec.name)) {
             changed.push(Previous {
                 name: spec.name.clone(),
                 spec: Some((*spec).clone()),

@@ -8,28 +8,14 @@ use std::collections::BTreeSet;
 use shoal_protocol::Level;
 use shoal_protocol::spec::ServiceSpec;
 use shoal_protocol::spec::data::{DataMount, Storage, Takeover, replaced};
+use shoal_release::conflicts::{self, Deployed, is_stopped, overlap, route_names};
+use shoal_release::{Change, Removal, Step};
 
 use super::error::{PlanError, ServiceError};
 use super::{Action, Plan};
 use crate::commands::stack::cluster::Cluster;
 use crate::commands::stack::renames;
-
-/// A constraint that no node satisfies. It stops a service that has no number of replicas.
-const NOWHERE: &str = "node.id==none";
-
-/// Returns a spec without tasks.
-pub(crate) fn stopped(spec: &ServiceSpec) -> ServiceSpec {
-    let mut spec = spec.clone();
-    match &mut spec.mode.replicated {
-        Some(mode) => mode.replicas = Some(0),
-        None => spec.task_template.placement.constraints = vec![NOWHERE.to_owned()],
-    }
-    spec
-}
-
-fn is_stopped(spec: &ServiceSpec) -> bool {
-    spec.tasks_at_once() == Some(0) || spec.task_template.placement.constraints == [NOWHERE]
-}
+use crate::flags::http;
 
 /// Returns the names that stay in a deployed service's label of replaced services: those that still exist, and that the
 /// file does not allow to share its data.
@@ -53,170 +39,123 @@ pub(super) fn still_replaced(
     names
 }
 
-fn overlap(one: &ServiceSpec, other: &ServiceSpec) -> bool {
-    one.data_mounts().any(|mount| other.writes_to(&mount))
-}
-
-/// Plans to stop the former writers of each step's data before that step. `departed` are the services that are no
-/// longer in the file and are not pruned. Fails if a service would be an unrequested second writer.
+/// Plans the handovers of data, ports and routes. `departed` are the services that are no longer in the file and are not
+/// pruned. Fails if a service would be an unrequested second writer.
 pub(super) fn order(
     plan: &mut Plan,
     departed: &[&ServiceSpec],
     cluster: &Cluster,
 ) -> Result<(), PlanError> {
-    let mut errors = Vec::new();
-    for index in 0..plan.services.len() {
-        if plan.services[index].action == Action::Keep {
-            continue;
-        }
+    let services = cluster.services.iter();
+    let deployed = Deployed {
+        services: services
+            .map(|(name, service)| (name.as_str(), (&*service.id, &service.spec)))
+            .collect(),
+        has_exclusion: cluster.has_level(Level::MOUNTED_DATA),
+    };
+    let mut pruned = pruned_services(plan);
 
-        let claim = Claim::new(&plan.services[index].spec, cluster);
-        remove_pruned_first(plan, index, &claim, cluster);
-        follow_listed(plan, index, &claim, cluster);
-        for former in departed {
-            if let Err(error) = follow_departed(plan, index, &claim, former, cluster) {
-                errors.push(error);
+    let mut errors = Vec::new();
+    edit_steps(plan, |steps| {
+        deployed.find_handovers(steps, &mut pruned);
+        for position in 0..steps.len() {
+            for former in departed {
+                errors.extend(follow_departed(steps, position, former, &deployed).err());
             }
         }
-    }
-
+    });
+    plan.pruned
+        .retain(|removal| pruned.iter().any(|left| left.id == removal.id));
     PlanError::ensure_none(errors)
 }
 
-/// The data that a step starts writing to.
-struct Claim {
-    spec: ServiceSpec,
-    mounts: Vec<DataMount>,
-    /// True if the service has had no task so far.
-    is_starting: bool,
-}
-
-impl Claim {
-    fn new(spec: &ServiceSpec, cluster: &Cluster) -> Self {
-        let running = cluster
-            .spec(&spec.name)
-            .filter(|running| !is_stopped(running));
-        Self {
-            spec: spec.clone(),
-            mounts: if is_stopped(spec) {
-                Vec::new()
-            } else {
-                spec.new_data(running)
-            },
-            is_starting: running.is_none() && !is_stopped(spec),
-        }
-    }
-
-    /// Returns true if the step starts writing to data of `other`, through a mount or by inheriting its volumes.
-    fn takes_from(&self, other: &ServiceSpec, cluster: &Cluster) -> bool {
-        self.mounts.iter().any(|mount| other.writes_to(mount)) || self.inherits(other, cluster)
-    }
-
-    /// Returns true if the service starts with the anonymous and image volumes of `other`, as after a rename.
-    fn inherits(&self, other: &ServiceSpec, cluster: &Cluster) -> bool {
-        self.is_starting && renames::owner(&self.spec, cluster) == renames::owner(other, cluster)
-    }
-}
-
-/// Moves the removal of each pruned service whose data a step takes over from the end of the plan to before that step.
-fn remove_pruned_first(plan: &mut Plan, index: usize, claim: &Claim, cluster: &Cluster) {
-    let replaced = plan.pruned.extract_if(.., |removal| {
-        let former = cluster.spec(&removal.name);
-        former.is_some_and(|former| claim.takes_from(former, cluster))
+/// Returns the services that a plan removes at its end.
+pub(crate) fn pruned_services(plan: &Plan) -> Vec<Removal> {
+    let pruned = plan.pruned.iter().map(|removal| Removal {
+        name: removal.name.clone(),
+        id: removal.id.clone(),
     });
-    plan.services[index].replaces.extend(replaced);
+    pruned.collect()
 }
 
-/// Handles data that passes from one service of the file to another.
-fn follow_listed(plan: &mut Plan, index: usize, claim: &Claim, cluster: &Cluster) {
-    for position in (0..plan.services.len()).filter(|position| *position != index) {
-        let next = &plan.services[position].spec;
-        let Some(former) = cluster.spec(&next.name) else {
-            continue;
-        };
-        let is_shared = !is_stopped(next) && overlap(&claim.spec, next);
-        if is_shared || !claim.takes_from(former, cluster) || claim.spec.may_share_with(former) {
-            continue;
-        }
+/// Plans to stop a deployed service before a step, unless it has no tasks by then.
+pub(super) fn stop_first(plan: &mut Plan, position: usize, former: &ServiceSpec) {
+    edit_steps(plan, |steps| conflicts::stop_first(steps, position, former));
+}
 
-        // The old task of an earlier step may still run, but will exit. That of a later step has to be stopped.
-        exclude(plan, index, former, cluster);
-        if position > index {
-            stop_first(plan, index, former);
+/// Returns the spec of `former` without the routes that the `takers` have. Only a cluster without holds ever runs it, but
+/// each reviews it.
+pub(crate) fn without_routes<'a>(
+    former: &ServiceSpec,
+    takers: impl Iterator<Item = &'a ServiceSpec>,
+) -> ServiceSpec {
+    let taken = &BTreeSet::from_iter(takers.flat_map(route_names)) & &route_names(former);
+    let mut spec = former.clone();
+    http::change(&mut spec.labels, &Vec::from_iter(taken), &[])
+        .expect("these names are among its routes");
+    spec
+}
+
+/// Lets the rules of a release change the specs, the kinds of write and the handovers of a plan's steps.
+fn edit_steps(plan: &mut Plan, edit: impl FnOnce(&mut [Step])) {
+    let mut steps = Vec::new();
+    for step in &plan.services {
+        steps.push(Step {
+            spec: step.spec.clone(),
+            change: step.action.into(),
+            handover: step.handover.clone(),
+            ..Step::default()
+        });
+    }
+
+    edit(&mut steps);
+    for (step, edited) in plan.services.iter_mut().zip(steps) {
+        step.spec = edited.spec;
+        step.handover = edited.handover;
+        if edited.change == Change::Update {
+            step.action = Action::Update;
         }
     }
 }
 
-/// Handles data that passes from a service which is no longer in the file.
+/// Handles data that passes to a step from a service which is no longer in the file.
 fn follow_departed(
-    plan: &mut Plan,
-    index: usize,
-    claim: &Claim,
+    steps: &mut [Step],
+    position: usize,
     former: &ServiceSpec,
-    cluster: &Cluster,
+    deployed: &Deployed<'_>,
 ) -> Result<(), PlanError> {
+    let step = &mut steps[position];
+    if !step.change.has_new_spec() {
+        return Ok(());
+    }
+
+    let claim = deployed.claim(&step.spec);
     let mut mounts = claim.mounts.iter();
-    let takeover = mounts.find_map(|mount| Some((claim.spec.takeover(former, mount)?, mount)));
-    match takeover {
+    match mounts.find_map(|mount| Some((step.spec.takeover(former, mount)?, mount))) {
         // Inheriting the volumes of a former name is always a handover, whatever the mounts say.
-        _ if claim.inherits(former, cluster) => {}
+        _ if deployed.inherits(&claim, former) => {}
         None => return Ok(()),
         Some((Takeover::Unrequested, mount)) if !is_stopped(former) => {
             let error = ServiceError::SecondWriter {
                 former: former.name.clone(),
                 storage: mount.storage.clone(),
             };
-            return Err(PlanError::service(&claim.spec.name, error));
+            return Err(PlanError::service(&step.spec.name, error));
         }
         Some((Takeover::Renamed | Takeover::Unrequested, _)) => {}
     }
 
-    exclude(plan, index, former, cluster);
-    stop_first(plan, index, former);
+    deployed.exclude(step, former);
+    conflicts::stop_first(steps, position, former);
     Ok(())
-}
-
-/// Labels the service of a step, so that it never writes while `former` does.
-fn exclude(plan: &mut Plan, index: usize, former: &ServiceSpec, cluster: &Cluster) {
-    if !cluster.has_level(Level::MOUNTED_DATA) {
-        return;
-    }
-
-    let step = &mut plan.services[index];
-    let mut names = replaced(&step.spec.labels);
-    if names.insert(former.name.clone()) {
-        step.spec.set_replaced(names);
-        // The daemon's previous spec lacks the new label.
-        step.give_up_previous_spec();
-    }
-}
-
-/// Plans to stop a deployed service before a step, unless it has no tasks by then.
-pub(super) fn stop_first(plan: &mut Plan, index: usize, former: &ServiceSpec) {
-    let name = &former.name;
-    let is_gone = plan.services[..=index].iter().any(|step| {
-        step.stops.contains(name) || step.replaces.iter().any(|removal| removal.name == *name)
-    });
-    if is_gone || is_stopped(former) {
-        return;
-    }
-
-    plan.services[index].stops.push(name.clone());
-    if let Some(own) = plan
-        .services
-        .iter_mut()
-        .find(|step| step.spec.name == *name)
-    {
-        // Stopping the service is an update, which overwrites the previous spec that a rollback would restore.
-        own.give_up_previous_spec();
-    }
 }
 
 /// Warns about each service that is no longer in the file but is not pruned, saying what happens to it and its data.
 pub(super) fn name_departed(plan: &mut Plan, departed: &[&ServiceSpec], cluster: &Cluster) {
     for spec in departed {
         let mut steps = plan.services.iter();
-        let state = match steps.find(|step| step.stops.contains(&spec.name)) {
+        let state = match steps.find(|step| step.handover.stops.contains(&spec.name)) {
             Some(step) => format!("is stopped before {} starts", step.spec.name),
             None if is_stopped(spec) => "is stopped".to_owned(),
             None => "keeps running".to_owned(),
@@ -234,11 +173,15 @@ pub(super) fn name_departed(plan: &mut Plan, departed: &[&ServiceSpec], cluster:
 
 /// Warns about the data that removed services leave behind.
 pub(super) fn name_abandoned_data(plan: &mut Plan, cluster: &Cluster) {
-    let replaced = plan.services.iter().flat_map(|step| &step.replaces);
-    let removed = plan.pruned.iter().chain(replaced);
+    let replaced = plan
+        .services
+        .iter()
+        .flat_map(|step| &step.handover.replaces);
+    let pruned = plan.pruned.iter().map(|removal| &removal.name);
+    let removed = pruned.chain(replaced.map(|removal| &removal.name));
 
     let mut warnings = Vec::new();
-    for spec in removed.filter_map(|removal| cluster.spec(&removal.name)) {
+    for spec in removed.filter_map(|name| cluster.spec(name)) {
         if let Some(places) = abandoned_data(plan, spec, cluster) {
             warnings.push(format!(
                 "{} is removed; its data stays in {places}",

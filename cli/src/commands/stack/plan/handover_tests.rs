@@ -52,7 +52,7 @@ fn a_renamed_service_stops_its_former_name_and_a_rollback_returns() {
 
     let record = Record::last(&fixture.cluster, "s").unwrap();
     let back = rollback::plan("s", record, &fixture.cluster).unwrap();
-    assert_eq!(back.services[0].replaces[0].name, "s_pg");
+    assert_eq!(back.services[0].handover.replaces[0].name, "s_pg");
 }
 
 #[test]
@@ -85,7 +85,7 @@ fn a_volume_passes_to_an_earlier_service_only_after_its_writer_has_stopped() {
     let plan = fixture
         .plan(&file(&format!("a: {DB}, b: {{image: pg}}")))
         .unwrap();
-    assert_eq!(plan.services[0].stops, ["s_b"]);
+    assert_eq!(plan.services[0].handover.stops, ["s_b"]);
 }
 
 #[test]
@@ -97,13 +97,13 @@ fn an_anonymous_volume_follows_a_renaming_that_the_user_has_confirmed() {
     let renamed = file(&format!("pg: {service}"));
 
     let plan = fixture.plan(&renamed).unwrap();
-    assert!(plan.services[0].could_inherit && plan.services[0].stops.is_empty());
+    assert!(plan.services[0].could_inherit && plan.services[0].handover.stops.is_empty());
     assert_ne!(first_source(&plan, 0), volume);
 
     fixture.options.prunes = true;
     let plan = fixture.plan(&renamed).unwrap();
     assert_eq!(first_source(&plan, 0), volume);
-    assert_eq!(plan.services[0].replaces[0].name, "s_db");
+    assert_eq!(plan.services[0].handover.replaces[0].name, "s_db");
 
     // A new service with the old name does not become a second writer.
     fixture.deploy(&renamed);
@@ -166,9 +166,9 @@ fn services_that_share_a_volume_all_stop_before_its_one_copy() {
 
     let mut plan = fixture.plan(&edited).unwrap();
     review::apply(&mut plan, answer, true, &fixture.cluster).unwrap();
-    assert_eq!(plan.services[0].stops, ["s_a", "s_b"]);
+    assert_eq!(plan.services[0].handover.stops, ["s_a", "s_b"]);
     assert_eq!(
-        [0, 1].map(|index| plan.services[index].copies.len()),
+        [0, 1].map(|index| plan.services[index].handover.copies.len()),
         [1, 0]
     );
     assert!(plan.warnings.is_empty());

@@ -7,7 +7,7 @@ use shoal_protocol::spec::{FailureAction, ServiceSpec};
 use shoal_release::{Member, OnFailure};
 
 use super::guard::{Sites, has_routes};
-use super::{Action, Plan, ServiceStep};
+use super::{Action, Plan, ServiceStep, versions};
 use crate::commands::stack::cluster::Cluster;
 use crate::commands::stack::history_record;
 use crate::commands::stack::release::Release;
@@ -55,7 +55,10 @@ impl Release {
             };
             release.members.push(Member {
                 name: previous.name.clone(),
-                previous: previous.spec.clone(),
+                previous: previous
+                    .spec
+                    .clone()
+                    .map(|spec| with_stored_files(spec, cluster)),
                 on_failure,
             });
 
@@ -83,7 +86,7 @@ impl Release {
     /// A stateful service returns too: the version that it returns to has last served on its data.
     pub(crate) fn of_rollback(plan: &Plan, cluster: &Cluster) -> Self {
         let mut release = Self::default();
-        if plan.services.iter().any(ServiceStep::is_handover) {
+        if plan.services.iter().any(|step| !step.handover.is_empty()) {
             return release;
         }
 
@@ -106,7 +109,7 @@ impl Release {
 
     /// Lets all services of a handover stay if one of them does.
     fn link(&mut self, step: &ServiceStep, cluster: &Cluster) {
-        let names = step.partners().into_iter().chain([step.spec.name.as_str()]);
+        let names = step.handover.partners().chain([step.spec.name.as_str()]);
         let (returning, staying): (Vec<&str>, Vec<&str>) =
             names.partition(|name| self.returns(name, cluster));
         if staying.is_empty() {
@@ -119,6 +122,15 @@ impl Release {
             }
         }
     }
+}
+
+/// Returns an earlier spec with the current version of each secret or config that was removed since.
+fn with_stored_files(mut spec: ServiceSpec, cluster: &Cluster) -> ServiceSpec {
+    let chosen = versions::successors(&spec, cluster);
+    if !chosen.is_empty() {
+        versions::resolve(&mut spec, &chosen, cluster);
+    }
+    spec
 }
 
 fn is_scheduled(spec: &ServiceSpec) -> bool {

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use shoal_protocol::Kind;
 use shoal_protocol::docker_api::{PlanRequest, PlanReview, PlannedService, StorageChange};
 use shoal_protocol::spec::ServiceSpec;
+use shoal_release::conflicts::stopped;
 
 use super::error::PlanError;
 use super::{Action, Plan, handover};
@@ -40,18 +41,31 @@ pub(crate) fn request(plan: &Plan, cluster: &Cluster) -> PlanRequest {
         );
     }
 
-    for step in &plan.services {
-        for former in step.stops.iter().filter_map(|name| cluster.spec(name)) {
-            request.writes.push(interim(handover::stopped(former)));
+    for (position, step) in plan.services.iter().enumerate() {
+        for former in step
+            .handover
+            .stops
+            .iter()
+            .filter_map(|name| cluster.spec(name))
+        {
+            request.writes.push(interim(stopped(former)));
         }
-        for removal in &step.replaces {
+        for removal in &step.handover.replaces {
             request.writes.push(PlannedService {
                 name: removal.name.clone(),
                 ..PlannedService::default()
             });
         }
-        for former in &step.takes_routes_of {
-            request.writes.push(interim(former.clone()));
+        for former in step
+            .handover
+            .takes_routes_of
+            .iter()
+            .filter_map(|name| cluster.spec(name))
+        {
+            let takers = plan.services[..=position].iter().map(|step| &step.spec);
+            request
+                .writes
+                .push(interim(handover::without_routes(former, takers)));
         }
 
         if step.action != Action::Keep {
@@ -127,9 +141,9 @@ fn add_change(plan: &mut Plan, change: StorageChange, migrates: bool, cluster: &
 
     // Services that share a volume share its copy, and all of them stop before it.
     let mut steps = plan.services.iter();
-    let first = steps.position(|step| step.copies.contains(&copy));
+    let first = steps.position(|step| step.handover.copies.contains(&copy));
     if first.is_none() {
-        plan.services[index].copies.push(copy);
+        plan.services[index].handover.copies.push(copy);
     }
 
     let step = &plan.services[index];

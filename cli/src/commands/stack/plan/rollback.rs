@@ -6,8 +6,7 @@ use shoal_protocol::value::UpdateState;
 
 use super::error::PlanError;
 use super::{
-    Action, Plan, RecordChange, Removal, ServiceStep, checks, diff, handover, routes, versions,
-    volumes,
+    Action, Plan, RecordChange, Removal, ServiceStep, checks, diff, handover, versions, volumes,
 };
 use crate::commands::stack::belongs;
 use crate::commands::stack::cluster::Cluster;
@@ -26,9 +25,7 @@ pub(crate) fn plan(stack: &str, record: Record, cluster: &Cluster) -> Result<Pla
     }
 
     order_by_data(&mut plan);
-    checks::remove_replaced_first(&mut plan, cluster);
     handover::order(&mut plan, &[], cluster)?;
-    routes::release_first(&mut plan, cluster);
 
     checks::check(&plan, cluster)?;
     volumes::warn(&mut plan, cluster);

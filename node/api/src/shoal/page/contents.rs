@@ -64,6 +64,7 @@ impl Contents {
         self.warnings(&mut html);
         self.summary(&mut html);
 
+        html.fragment(&super::releases::render(&self.status.releases));
         html.fragment(&self.services())
             .fragment(&super::routes::render(&self.status.routes));
         html.fragment(&super::standby::render(&self.status.standbys));

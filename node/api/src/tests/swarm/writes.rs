@@ -446,3 +446,56 @@ async fn extended_settings_are_refused_by_name_until_the_upgrade_is_finished() {
         "{message}"
     );
 }
+
+#[tokio::test]
+async fn the_stored_plan_of_a_release_has_its_login_sealed() {
+    let fake = FakeBackend::new();
+    put(
+        &mut fake.store.lock(),
+        Key::LEVEL,
+        &value::Value::Level(shoal_protocol::Level::CURRENT),
+    );
+    let server = Server::start(fake);
+    let image = format!("a@sha256:{}", "0".repeat(64));
+    let spec = json!({"Name": "s_api", "Labels": {"com.docker.stack.namespace": "s"}, "TaskTemplate": {"ContainerSpec": {"Image": image}}});
+    let login = json!({"username": "me", "password": "hunter2"}).to_string();
+    let mut submission = shoal_release::Submission {
+        lock: ServiceId(1).to_string(),
+        logins: [(
+            "s_api".to_owned(),
+            base64::engine::general_purpose::URL_SAFE.encode(&login),
+        )]
+        .into(),
+        ..Default::default()
+    };
+    submission.plan.steps.push(shoal_release::Step {
+        spec: serde_json::from_value(spec).unwrap(),
+        change: shoal_release::Change::Create,
+        ..Default::default()
+    });
+
+    let body = serde_json::to_string(&submission).unwrap();
+    let (status, _) = server
+        .send(Method::POST, "/shoal/stacks/other/releases", body.clone())
+        .await;
+    assert_eq!(status, StatusCode::BAD_REQUEST);
+    let (status, _) = server
+        .send(Method::POST, "/shoal/stacks/s/releases", body.clone())
+        .await;
+    assert_eq!(status, StatusCode::OK);
+
+    let writes = server.fake.writes.lock();
+    let Write::Stack { change, .. } = &writes[0] else {
+        panic!("{writes:?}")
+    };
+    let shoal_protocol::write::stack::StackChange::Submit { plan, .. } = &**change else {
+        panic!("{change:?}")
+    };
+    let stored = shoal_release::StoredPlan::decode(plan).unwrap();
+    assert!(stored.logins["s_api"].is_some());
+    let text = serde_json::to_string(&stored).unwrap();
+    assert!(
+        !text.contains("hunter2") && !text.contains(&submission.logins["s_api"]),
+        "{text}"
+    );
+}

@@ -6,6 +6,7 @@ use shoal_protocol::record::Record;
 use shoal_protocol::spec::{ModeKind, ServiceSpec};
 use shoal_protocol::value::Value;
 use shoal_protocol::write::Write;
+use shoal_protocol::write::stack::StackChange;
 use shoal_protocol::{Key, ServiceId};
 
 use crate::state::store::Store;
@@ -20,6 +21,15 @@ pub(crate) fn write_needs_space(write: &Write, store: &Store) -> bool {
         Write::UpdateService { id, spec, .. } => {
             !ServiceSpec::parse(spec).is_ok_and(|new| is_scaled_down(*id, &new, store))
         }
+        Write::Stack { change, .. } => match &**change {
+            StackChange::Advance(advance) => {
+                let effect = advance.effect.to_write(0);
+                effect.is_some_and(|write| write_needs_space(&write, store))
+            }
+            StackChange::Submit { .. }
+            | StackChange::ReportCopies { .. }
+            | StackChange::Forget { .. } => false,
+        },
         Write::UpdateNode { .. }
         | Write::UpdateCluster { .. }
         | Write::UpdateObject { .. }

@@ -1,5 +1,5 @@
 //! The time-driven writes of the catalog lease's holder: the steps of scheduled jobs and of rebalancing, and the
-//! expiry of holds.
+//! expiry of holds and of the records of stacks.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,12 +11,15 @@ use shoal_protocol::{Level, NodeId, ServiceId, Time, WallTime};
 use super::requests::Requests;
 use crate::membership::view::Health;
 use crate::scheduling::rebalance::Rebalancer;
-use crate::scheduling::schedule;
 use crate::scheduling::scheduler::Cluster;
+use crate::scheduling::{releases, schedule};
 use crate::state::store::Store;
 
 /// Shortest time between two passes over the services.
 const PASS_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Time between two searches for the records of removed stacks.
+const STACKS_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Upper bound on the writes of each kind in one pass. The next pass waits for their responses, so that users' writes
 /// are not starved when many jobs are due at midnight.
@@ -26,6 +29,7 @@ const WRITES_MAX: usize = 32;
 #[derive(Debug, Default)]
 pub(crate) struct TimedWrites {
     next_pass: Time,
+    next_stacks_pass: Time,
     ingress_nodes: schedule::ingress_nodes::Trigger,
     /// The hold of each service, and the time since which it has not changed.
     holds: BTreeMap<ServiceId, (Hold, Time)>,
@@ -71,6 +75,13 @@ impl TimedWrites {
         for write in self.expired_holds(store, now).into_iter().take(WRITES_MAX) {
             requests.add_internal(write, now);
         }
+
+        if let Some(wall) = agreed.filter(|_| now >= self.next_stacks_pass) {
+            self.next_stacks_pass = now + STACKS_INTERVAL;
+            for write in releases::obsolete_records(store, wall).take(WRITES_MAX) {
+                requests.add_internal(write, now);
+            }
+        }
     }
 
     /// Returns the writes that end the holds of deployments whose clients are gone.
@@ -78,7 +89,12 @@ impl TimedWrites {
         let before = std::mem::take(&mut self.holds);
         let mut writes = Vec::new();
         for (id, object, spec) in store.services() {
-            let Some(hold) = object.hold else { continue };
+            let Some(hold) = object
+                .hold
+                .filter(|hold| !releases::owns_holds(store, hold.token))
+            else {
+                continue;
+            };
             let since = match before.get(&id) {
                 Some(&(seen, since)) if seen == hold => since,
                 Some(_) | None => now,

@@ -25,6 +25,7 @@ mod objects;
 mod rebalance;
 mod release;
 mod schedules;
+mod stacks;
 #[cfg(test)]
 pub(crate) mod tests;
 mod tls;
@@ -158,7 +159,8 @@ pub fn plan_write(
             spec,
             data,
             key_generation,
-        } => objects::create(*kind, *id, spec, data, *key_generation, store, at),
+        } => objects::create(*kind, *id, spec, data, *key_generation, store, at)
+            .map(|planned| stacks::with_supersession(planned, store, at)),
         Write::ResealSecret {
             id,
             key_generation,
@@ -169,7 +171,8 @@ pub fn plan_write(
             id,
             version,
             spec,
-        } => objects::update(*kind, *id, *version, spec, store, at),
+        } => objects::update(*kind, *id, *version, spec, store, at)
+            .map(|planned| stacks::with_supersession(planned, store, at)),
         Write::UpdateTls { changes } => tls::update(changes, store, at),
         Write::RemoveObject { kind, id } => objects::remove(*kind, *id, store),
         Write::UpdateStandbyVolumes { changes } | Write::UpdateVolumes { changes } => {
@@ -193,6 +196,7 @@ pub fn plan_write(
             token,
             step,
         } => release::hold(services, *token, *step, store),
+        Write::Stack { name, change } => stacks::plan(name, change, store, at),
         Write::RecordAlerts { alerts } => Ok(PlannedWrite::one(
             Key::ALERTS,
             Some(Value::Alerts(alerts.clone())),

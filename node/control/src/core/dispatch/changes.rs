@@ -1,5 +1,6 @@
 //! Tells the parts which records of the replicated state have changed.
 
+use shoal_protocol::stack::{RELEASE_PLAN_TAG, STACK_TAG};
 use shoal_protocol::tls::TLS_TAG;
 use shoal_protocol::value::Value;
 use shoal_protocol::volume::VOLUME_TAG;
@@ -63,7 +64,12 @@ impl Control {
 
     fn mark_dependents_on(&mut self, key: Key) {
         match key {
-            Key::Requests(_) => {}
+            // The driver of a release observes the state by itself.
+            Key::Requests(_)
+            | Key::Other {
+                tag: STACK_TAG | RELEASE_PLAN_TAG,
+                ..
+            } => {}
             // Tasks may be waiting for their template. Plans are not, as a holder writes templates before their slots.
             Key::Other { .. } if key.template_of().is_some() => {
                 self.tasks.mark_stale();

@@ -1,9 +1,12 @@
 //! Supplies schedules, rebalancing and releases with their inputs from other parts: the lease, the voters' time and the nodes.
 
+use std::collections::BTreeSet;
+
 use shoal_protocol::docker_api::{RebalanceStatus, ServiceStates};
 use shoal_protocol::lease::LeaseId;
 use shoal_protocol::spec::ServiceSpec;
 use shoal_protocol::{Now, ServiceId, Time};
+use shoal_release::Observation;
 
 use crate::core::Control;
 use crate::core::catalog::timed_writes::TimedWrites;
@@ -11,6 +14,7 @@ use crate::core::shard::planner;
 use crate::membership::view::Health;
 use crate::scheduling::orchestrator::REPORTS_TRUSTED_AFTER;
 use crate::scheduling::rebalance;
+use crate::scheduling::releases;
 use crate::scheduling::schedule;
 use crate::scheduling::service_state::View;
 use crate::status::alerts;
@@ -42,6 +46,31 @@ impl Control {
             has_quorum: self.has_quorum(now),
             services: selected.filter_map(|(id, ..)| view.service(id)).collect(),
         }
+    }
+
+    /// Returns the releases that this node has to carry out, each as the name of its stack and its identifier. That is the
+    /// job of the holder of the catalog lease, because it has all writes.
+    pub fn releases_to_run(&self, now: Time) -> BTreeSet<(String, u64)> {
+        if self.writable_epoch(LeaseId::CATALOG, now).is_none() {
+            return BTreeSet::new();
+        }
+        let running = self.store().stacks().filter(|record| record.is_active());
+        running
+            .map(|record| (record.name.clone(), record.current.id))
+            .collect()
+    }
+
+    /// Returns what the next step of a stack's release is decided by; `None` unless this node has to carry one out.
+    pub fn observe_release(&self, stack: &str, now: Time) -> Option<Observation> {
+        self.writable_epoch(LeaseId::CATALOG, now)?;
+        let store = self.store();
+        let record = store.stack(stack).filter(|record| record.is_active())?;
+        Some(Observation {
+            record: record.clone(),
+            plan: store.release_plan(stack).unwrap_or_default().to_vec(),
+            states: self.service_states(|_, spec| spec.stack() == Some(stack), now),
+            successor: releases::successor(record, store),
+        })
     }
 
     /// Returns the state of a service's rebalancing or, if none is active, the moves that one would make.

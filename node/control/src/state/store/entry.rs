@@ -202,6 +202,8 @@ impl Content {
             | Value::Template(_)
             | Value::Tls(_)
             | Value::Volume(_)
+            | Value::Stack(_)
+            | Value::ReleasePlan(_)
             | Value::Provisional(_)
             | Value::NodeStatus(_)
             | Value::TaskReport(_)) => Self::Plain(Box::new(value)),

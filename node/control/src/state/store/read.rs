@@ -14,6 +14,7 @@ use shoal_protocol::object::network::{Block, NetworkRequest, NetworkState, ingre
 use shoal_protocol::object::{Kind, Object, ObjectHead};
 use shoal_protocol::record::{Key, Record, SlotName, Stamp};
 use shoal_protocol::spec::{NodeSpec, PortConfig, ServiceSpec};
+use shoal_protocol::stack::{STACK_TAG, StackRecord};
 use shoal_protocol::value::{
     Alerts, Claim, ClusterObject, NodeObject, NodeStatus, Progress, ProvisionalTasks, RequestLog,
     ServiceObject, Slot, SlotTask, TaskReport, TemplateRef, Value, ValueError,
@@ -258,6 +259,7 @@ impl Store {
             .chain(nodes)
             .chain(services)
             .chain(runs)
+            .chain(self.stacks().map(|stack| stack.version))
             .chain(cluster)
             .max()
             .unwrap_or(0)
@@ -376,6 +378,29 @@ impl Store {
         self.entries
             .range(first..=last)
             .filter_map(|(_, entry)| plain!(entry, Volume))
+    }
+
+    /// Returns the releases of a stack.
+    pub fn stack(&self, name: &str) -> Option<&StackRecord> {
+        plain!(self.entries.get(&Key::stack(name))?, Stack)
+    }
+
+    /// Returns the records of all stacks that have one.
+    pub fn stacks(&self) -> impl Iterator<Item = &StackRecord> {
+        let [first, last] = [0, u128::MAX].map(|about| Key::Other {
+            tag: STACK_TAG,
+            about,
+            part: 0,
+        });
+        self.entries
+            .range(first..=last)
+            .filter_map(|(_, entry)| plain!(entry, Stack))
+    }
+
+    /// Returns the encoded plan of a stack's running release.
+    pub fn release_plan(&self, stack: &str) -> Option<&[u8]> {
+        let plan = plain!(self.entries.get(&Key::release_plan(stack))?, ReleasePlan)?;
+        Some(plan)
     }
 
     /// Returns whether the record of a key is a tombstone.

@@ -213,6 +213,16 @@ pub const ENDPOINTS: &[Endpoint] = &[
             json!({"Services": ["a"], "Token": 1, "Step": "renew"}),
         )
     }),
+    node("GET", "/shoal/stacks/{name}/releases", |_| plain(SERVICES)),
+    node("POST", "/shoal/stacks/{name}/releases", |_| {
+        body(
+            SERVICES,
+            json!({"ID": 1, "Lock": "a", "Revision": 1, "Logins": {"a": "e30="}}),
+        )
+    }),
+    node("POST", "/shoal/stacks/{name}/copies", |_| {
+        body(SERVICES, json!({"Done": 1, "Sequence": 1, "Error": "a"}))
+    }),
     node("GET", "/shoal/services/{name}/distribution", |_| {
         plain(SERVICES)
     }),

@@ -46,10 +46,11 @@ fn a_second_deployment_supersedes_the_first_and_a_removal_waits() -> Result<()> 
         let mut third = app.deploy("3")?;
         app.logs("begin 1\nend 1\nbegin 2\nend 2\nbegin 3\n")?;
         let mut removal = app.start("rm", &["rm", "app"])?;
-        removal.says("Waiting for stack app")?;
+        removal.says("Waiting for revision 3 of stack app, which runs a migration")?;
         app.finish_migration("3")?;
-        third.ends_with(0)?;
         removal.ends_with(0)?;
+        third.ends_with(1)?;
+        third.says("'shoal stack rm' of")?;
         for kind in ["service", "config"] {
             let left = app.shoal.ok(&[kind, "ls", "-q"])?;
             ensure!(left.is_empty(), "a {kind} is left: {left}");
@@ -63,9 +64,8 @@ fn a_second_deployment_supersedes_the_first_and_a_removal_waits() -> Result<()> 
 fn a_client_that_died_is_overtaken_but_its_migration_ends() -> Result<()> {
     with_first_migration(|app, mut first| {
         first.child.kill()?;
-        // Only the lock of a client that was not waiting has to expire.
+        // Only a client that dies before its submission leaves a lock.
         let content = app.dir.path().join("compose.yml").display().to_string();
-        app.shoal.ok(&["config", "rm", LOCK])?;
         app.shoal.ok(&[
             "config",
             "create",
@@ -106,6 +106,42 @@ fn a_deployment_that_is_ended_or_overtaken_does_not_succeed() -> Result<()> {
         app.finish_migration("3")?;
         third.ends_with(1)?;
         third.says("this deployment was overtaken")
+    })
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_deployment_that_fails_early_neither_stops_nor_rolls_back_the_one_before() -> Result<()> {
+    with_first_migration(|app, mut first| {
+        app.finish_migration("1")?;
+        first.ends_with(0)?;
+        let mut second = app.deploy("2")?;
+        second.says("app_web waits for app_migrate")?;
+
+        for flags in [["--compose-file", "missing.yml"], ["--service", "missing"]] {
+            app.start("failed", &[&["deploy", "app"], &flags[..]].concat())?
+                .ends_with(1)?;
+            let mut rollback = app.start("rollback", &["rollback", "app"])?;
+            rollback.ends_with(0)?;
+            rollback.says("nothing to change, as the last deployment failed")?;
+        }
+
+        let mut other = app.start(
+            "1",
+            &[
+                "deploy",
+                "-q",
+                "--resolve-image=never",
+                "--service=cache",
+                "app",
+            ],
+        )?;
+        other.says("Waiting for revision 2 of stack app, which changes other services")?;
+        app.finish_migration("2")?;
+        second.ends_with(0)?;
+        other.ends_with(0)?;
+        ensure!(app.shoal.ok(&["exec", "app_web", "sh", "-c", "echo $V"])? == "2\n");
+        Ok(())
     })
 }
 

@@ -1,0 +1,124 @@
+//! Translates the operations and the conclusion of a release into the effects of writes to the catalog.
+
+use shoal_protocol::ServiceId;
+use shoal_protocol::id::InvalidId;
+use shoal_protocol::write::release::{HoldStep, Release, ServiceChange};
+use shoal_protocol::write::stack::{Cleanup, Effect};
+
+use crate::action::Outcome;
+use crate::plan::{Change, Purpose, Removal};
+use crate::report::Conclusion;
+use crate::submission::{StoredPlan, new_service_id};
+use crate::write::{Context, Edit, ServiceWrite};
+
+/// A release with its current plan.
+pub(crate) struct Effects<'a> {
+    pub(crate) id: u64,
+    pub(crate) stored: &'a StoredPlan,
+}
+
+impl Effects<'_> {
+    pub(crate) fn of_write(&self, write: &ServiceWrite) -> Result<Effect, InvalidId> {
+        let own = self.change(&write.edit)?;
+        let mut release = Release {
+            token: self.id,
+            skips_checks: self.stored.plan.skips_checks && write.edit.change == Change::Update,
+            ..Release::default()
+        };
+
+        match (&write.context, write.edit.change, own.version) {
+            (Context::Deferred, ..) => return Ok(Effect::Hold(vec![own.id], HoldStep::End)),
+            (Context::Alone, Change::Rollback, Some(version)) => {
+                return Ok(Effect::Rollback {
+                    id: own.id,
+                    version,
+                });
+            }
+            (Context::Alone, Change::Refresh, _) if own.credentials.is_none() => {
+                return Ok(Effect::None);
+            }
+            (Context::Alone, ..) => {}
+            (Context::Group(group), ..) => {
+                release.skips_checks = self.stored.plan.skips_checks;
+                release.held = parse_ids(&group.held)?;
+                for (removal, _) in &group.removed {
+                    release.changes.push(removal_of(removal)?);
+                }
+                for edit in &group.stopped {
+                    release.changes.push(self.change(edit)?);
+                }
+                for edit in &group.deferred {
+                    let change = self.change(edit)?;
+                    release.deferred.push(change.id);
+                    release.changes.push(change);
+                }
+            }
+        }
+
+        release.changes.push(own);
+        Ok(Effect::Services(release))
+    }
+
+    pub(crate) fn of_stop(ids: &[String]) -> Result<Effect, InvalidId> {
+        Ok(Effect::Hold(parse_ids(ids)?, HoldStep::Stop))
+    }
+
+    pub(crate) fn of_removals(removals: &[Removal]) -> Result<Effect, InvalidId> {
+        Ok(Effect::Remove(
+            removals
+                .iter()
+                .map(|removal| removal.id.parse())
+                .collect::<Result<_, _>>()?,
+        ))
+    }
+
+    pub(crate) fn of_conclusion(&self, conclusion: &Conclusion) -> Effect {
+        let mut cleanup = Cleanup {
+            result: conclusion.label().map(str::to_owned),
+            record: conclusion.record,
+            ..Cleanup::default()
+        };
+        for (name, spec) in &self.stored.plan.rebased {
+            cleanup.rebased.push((name.clone(), spec.to_json()));
+        }
+        if conclusion.outcome == Outcome::Succeeded {
+            let files = self.stored.unused_files.iter();
+            let files = files.filter_map(|(kind, id)| Some((*kind, id.parse().ok()?)));
+            cleanup.unused_files = files.collect();
+        }
+        Effect::CleanUp(cleanup)
+    }
+
+    fn change(&self, edit: &Edit) -> Result<ServiceChange, InvalidId> {
+        let name = &edit.spec.name;
+        // A service that returns keeps its login, which is at least as new as the one before.
+        let login = match (self.stored.plan.purpose, &edit.target) {
+            (Purpose::Deployment | Purpose::Rollback, _) => self.stored.logins.get(name),
+            (Purpose::Undo, None) => self.stored.restored_logins.get(name),
+            (Purpose::Undo, Some(_)) => None,
+        };
+
+        Ok(ServiceChange {
+            id: match &edit.target {
+                Some((id, _)) => id.parse()?,
+                None => new_service_id(self.id, name),
+            },
+            version: edit.index(),
+            spec: Some(edit.spec.to_json()),
+            credentials: login.cloned(),
+        })
+    }
+}
+
+fn removal_of(removal: &Removal) -> Result<ServiceChange, InvalidId> {
+    Ok(ServiceChange {
+        id: removal.id.parse()?,
+        version: None,
+        spec: None,
+        credentials: None,
+    })
+}
+
+fn parse_ids(ids: &[String]) -> Result<Vec<ServiceId>, InvalidId> {
+    ids.iter().map(|id| id.parse()).collect()
+}

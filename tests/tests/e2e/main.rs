@@ -16,8 +16,9 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use shoal_tests::evidence;
 use shoal_tests::isolation::isolate_network;
-use shoal_tests::lab::{Driver, Guard, IMAGE, Lab, LabConfig};
-use shoal_tests::wait::wait_until;
+use shoal_tests::lab::{Driver, Guard, IMAGE, Lab, LabConfig, Node};
+use shoal_tests::shoal::text;
+use shoal_tests::wait::{wait_for, wait_until};
 
 mod backups;
 mod cgroups;
@@ -123,6 +124,27 @@ fn formed_as(nodes: usize, change: impl FnOnce(&mut LabConfig)) -> Result<Cluste
     cluster.form()?;
     cluster.load_image()?;
     Ok(cluster)
+}
+
+/// Waits until a running node holds the catalog lease, and returns it.
+fn catalog_holder(lab: &Lab) -> Result<Node<'_>> {
+    let find = || {
+        let status = lab
+            .running()
+            .next()
+            .context("no node runs")?
+            .shoal()
+            .status()?;
+        let lease = status["Leases"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .find(|lease| lease["Lease"] == "catalog");
+        Ok(lab
+            .running()
+            .find(|node| node.id().ok().as_deref() == lease.map(|lease| text(lease, "Holder"))))
+    };
+    Ok(wait_for("the catalog lease is held", WAIT, find)?.0)
 }
 
 /// Loads an image with a shell on all nodes, and returns its reference.

@@ -24,6 +24,7 @@ use crate::WAIT;
 
 mod passwords;
 mod stacks;
+mod unattended;
 
 /// Chromium resolves this name to the loopback address.
 const HOST: &str = "shop.localhost";

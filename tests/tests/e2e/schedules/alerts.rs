@@ -8,12 +8,15 @@ use std::sync::Arc;
 use anyhow::{Context, Result, ensure};
 use parking_lot::Mutex;
 use shoal_tests::http;
+use shoal_tests::lab::Lab;
 use shoal_tests::lab::network::SHOAL;
-use shoal_tests::lab::{Lab, Node};
-use shoal_tests::shoal::{Shoal, text};
+use shoal_tests::shoal::Shoal;
 use shoal_tests::wait::{wait_for, wait_until};
 
-use crate::{START_WAIT, WAIT, check, formed, formed_with_roles, load_busybox, serve};
+use crate::services::deploy::laptop::Laptop;
+use crate::{
+    START_WAIT, WAIT, catalog_holder, check, formed, formed_with_roles, load_busybox, serve,
+};
 
 /// What the webhook has heard.
 #[derive(Default)]
@@ -127,26 +130,6 @@ fn answer(mut stream: TcpStream, heard: &Mutex<Heard>) -> Result<()> {
         heard.lines.extend(body.lines().map(str::to_owned));
     }
     Ok(stream.write_all(b"HTTP/1.1 204 No Content\r\n\r\n")?)
-}
-
-fn catalog_holder(lab: &Lab) -> Result<Node<'_>> {
-    let find = || {
-        let status = lab
-            .running()
-            .next()
-            .context("no node runs")?
-            .shoal()
-            .status()?;
-        let lease = status["Leases"]
-            .as_array()
-            .into_iter()
-            .flatten()
-            .find(|lease| lease["Lease"] == "catalog");
-        Ok(lab
-            .running()
-            .find(|node| node.id().ok().as_deref() == lease.map(|lease| text(lease, "Holder"))))
-    };
-    Ok(wait_for("the catalog lease is held", WAIT, find)?.0)
 }
 
 fn fail_a_run(shoal: &Shoal, image: &str) -> Result<()> {
@@ -332,4 +315,24 @@ fn beyond_the_holder(lab: &Lab) -> Result<()> {
         .into_iter()
         .try_for_each(|index| lab.node(index).start())?;
     webhook.check_once(&["on n3: no quorum"])
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_release_that_is_undone_is_reported() -> Result<()> {
+    let cluster = formed(1)?;
+    let result = (|| {
+        let webhook = Webhook::serve(&cluster)?;
+        let laptop = Laptop::new(&cluster, &load_busybox(&cluster)?)?;
+        laptop.compose("services: {web: {<<: *idle}}")?;
+        laptop.deploy(&[])?;
+
+        laptop.compose("services: {web: {<<: *idle, command: sh -c 'exit 3'}}")?;
+        laptop.deploy(&["--detach"])?;
+        webhook.wait_for(
+            "EVENT: revision 2 of stack app",
+            "was undone: the new version of app_web failed",
+        )
+    })();
+    check(&cluster, result)
 }

@@ -42,7 +42,7 @@ fn service(command: &str, mounts: &[&str]) -> Result<Value> {
 
 impl<'a> Project<'a> {
     /// Deploys version 1, with the route on the service `front`.
-    fn with_django(lab: &'a Lab, front: &str) -> Result<Self> {
+    pub(super) fn with_django(lab: &'a Lab, front: &str) -> Result<Self> {
         let mut project = Self::new(lab, 1)?;
         fs::create_dir(project.directory.join("app"))?;
         for (name, text) in [
@@ -88,7 +88,7 @@ impl<'a> Project<'a> {
         Ok(project)
     }
 
-    fn prepare(&mut self, version: usize, schema: usize, fault: &str) -> Result<()> {
+    pub(super) fn prepare(&mut self, version: usize, schema: usize, fault: &str) -> Result<()> {
         for name in PARTS {
             let variables = &mut self.file["services"][name]["environment"];
             variables["VERSION"] = version.to_string().into();
@@ -109,7 +109,7 @@ impl<'a> Project<'a> {
         Ok((output, failed))
     }
 
-    fn expect_release(&self, version: usize) -> Result<()> {
+    pub(super) fn expect_release(&self, version: usize) -> Result<()> {
         let worker = self.shoal("exec worker printenv VERSION")?.success()?;
         ensure!(
             worker.trim() == version.to_string(),

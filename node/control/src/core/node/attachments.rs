@@ -12,7 +12,7 @@ use shoal_protocol::{Key, Kind, Level, NodeId, ObjectId, ServiceId, TaskId, Task
 use crate::membership::view::Health;
 use crate::network::allocator::shares::{count_free, is_nearly_full};
 use crate::network::overlay::addresses::AssignedAddresses;
-use crate::network::overlay::plan::Templates;
+use crate::network::overlay::plan::{Templates, awaits_virtual_address};
 use crate::network::overlay::quarantine::Quarantine;
 use crate::network::overlay::standalone::{Standalone, Standalones};
 use crate::network::overlay::{self, Attachment, MTU_DEFAULT, Plan};
@@ -333,6 +333,13 @@ impl Assigner<'_> {
             self.quarantine.is_free(id, address, service)
         });
         if let Some(address) = assigned {
+            // One record has all virtual addresses, so a task then finds those of the services before its own too.
+            if service.is_some_and(|service| awaits_virtual_address(self.store, service, id)) {
+                return Err(format!(
+                    "waiting for the service's address in network {}",
+                    head.name
+                ));
+            }
             return attachment(self.store, id, address);
         }
 
@@ -405,11 +412,13 @@ fn usable_shares(store: &Store, me: NodeId, network: ObjectId) -> Vec<Share> {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
     use shoal_protocol::address::STANDALONE_MAX;
-    use shoal_protocol::value::NodeStatus;
+    use shoal_protocol::value::{NodeStatus, Value};
     use shoal_protocol::write::{Write, WriteError};
 
     use super::*;
+    use crate::core::catalog::write_rules::rehearse;
     use crate::core::testing::{Disk, at, run, run_with_actions, single_manager};
     use crate::core::{Action, Control, Event};
     use crate::network::overlay::Lookup;
@@ -584,6 +593,51 @@ mod tests {
         node.advance(RESERVED_FOR.as_millis() as u64);
         assert_eq!(node.control.reserved(TaskId(2)), None, "no container came");
         assert_eq!(node.plan.networks.len(), 0);
+    }
+
+    #[test]
+    fn a_service_has_its_virtual_address_before_a_task_starts_or_its_name_resolves() {
+        let mut node = Node::new();
+        node.reserve(1, &[NETWORK]).unwrap().unwrap();
+        let service = ServiceId(7);
+        let spec = json!({
+            "Name": "api",
+            "TaskTemplate": {"ContainerSpec": {"Image": "a"}, "Networks": [{"Target": NETWORK.to_string()}]},
+        });
+        let write = Write::CreateService {
+            id: service,
+            spec: spec.to_string(),
+            credentials: None,
+        };
+        node.write(write).unwrap();
+
+        let mut store = node.control.store().clone();
+        for is_allocated in [true, false] {
+            if !is_allocated {
+                let mut shares = store.shares(NETWORK).unwrap().clone();
+                shares.services.clear();
+                rehearse(
+                    &mut store,
+                    Key::Shares(NETWORK),
+                    Some(&Value::Shares(shares)),
+                )
+                .unwrap();
+            }
+
+            let mut assigner = Assigner {
+                store: &store,
+                me: node.control.me(),
+                assigned: &mut AssignedAddresses::default(),
+                quarantine: &Quarantine::default(),
+                missing: BTreeMap::new(),
+            };
+            let attachment = assigner.assign(TaskId(8), Some(service), NETWORK);
+            assert_eq!(attachment.is_ok(), is_allocated, "{attachment:?}");
+            assert_eq!(
+                awaits_virtual_address(&store, service, NETWORK),
+                !is_allocated
+            );
+        }
     }
 
     #[test]

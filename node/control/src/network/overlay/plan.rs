@@ -19,6 +19,7 @@ use super::addresses::{AssignedAddresses, node_owns};
 use super::standalone::{self, Standalones};
 use super::{MTU_DEFAULT, Plan, PlannedNetwork, TASKS_PREFIX};
 use crate::membership::view::Health;
+use crate::network::allocator::shares::count_free;
 use crate::network::endpoints::{self, Endpoint, Readiness};
 use crate::state::store::Store;
 
@@ -341,6 +342,8 @@ fn add_service(
     };
     let resolved = match virtual_address {
         Some(address) => BTreeSet::from([address]),
+        // A proxy would keep the tasks' addresses for good, and fail after their next update.
+        None if awaits_virtual_address(store, service, id) => BTreeSet::new(),
         None => tasks.clone(),
     };
 
@@ -356,6 +359,23 @@ fn add_service(
     if let Some(address) = virtual_address {
         network.services.insert(address, tasks);
     }
+}
+
+/// Returns true if the managers have yet to give a service its virtual address in a network that has room for it.
+pub fn awaits_virtual_address(store: &Store, service: ServiceId, network: ObjectId) -> bool {
+    let shares = store.shares(network);
+    if shares.is_some_and(|shares| shares.services.contains_key(&service)) {
+        return false;
+    }
+    let (Some(object), Some(spec)) = (store.service(service), store.service_spec(service)) else {
+        return false;
+    };
+
+    let block = store.network(network).and_then(NetworkState::block_in_use);
+    let is_full = block
+        .zip(shares)
+        .is_some_and(|(block, shares)| count_free(&block, shares).0 == 0);
+    !is_full && virtual_networks(store, object, spec).contains(&network)
 }
 
 /// Returns `PROJECT-SERVICE` for a service of a stack. With a replica's number, that is the name which Compose gives

@@ -580,12 +580,19 @@ pub struct TaskReport {
     pub unnamed_volumes: Option<UnnamedVolumes>,
     /// `None` until the task runs, for a service outside a stack, and below [`Level::RELEASES`].
     pub startup: Option<Startup>,
+    /// True if a starting daemon has found the container dead, as after a reboot. False below
+    /// [`Level::STORED_RELEASES`].
+    pub is_interrupted: bool,
 }
 
 impl TaskReport {
     /// Returns the number of trailing fields that are zero. Each encodes to one byte.
     fn trailing_zero_fields(&self) -> usize {
-        let unset = [self.startup.is_none(), self.unnamed_volumes.is_none()];
+        let unset = [
+            !self.is_interrupted,
+            self.startup.is_none(),
+            self.unnamed_volumes.is_none(),
+        ];
         unset.into_iter().take_while(|is_unset| *is_unset).count()
     }
 }

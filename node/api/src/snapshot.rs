@@ -374,6 +374,7 @@ mod tests {
             keeps_data: false,
             unnamed_volumes: None,
             startup: None,
+            is_interrupted: false,
         }
     }
 

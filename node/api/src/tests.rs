@@ -234,6 +234,7 @@ fn slot(
             keeps_data: false,
             unnamed_volumes: None,
             startup: None,
+            is_interrupted: false,
         };
         put(
             store,

@@ -228,6 +228,7 @@ fn put_task(store: &mut Store, service: u32, task: u32, state: TaskState) -> Res
         keeps_data: false,
         unnamed_volumes: None,
         startup: None,
+        is_interrupted: false,
     };
     put(
         store,

@@ -302,6 +302,6 @@ fn is_failed_attempt(spec: &ServiceSpec, task: &TaskSummary) -> bool {
             !spec.mode.is_job()
                 && spec.task_template.restart_policy.condition == RestartCondition::Any
         }
-        state => matches!(state, TaskState::Failed | TaskState::Rejected),
+        state => state == TaskState::Rejected || task.has_crashed(),
     }
 }

@@ -191,5 +191,5 @@ pub fn stable_period(service: &ServiceState) -> Duration {
 /// Returns the tasks of the current version that have failed.
 fn failed_tasks(service: &ServiceState) -> impl Iterator<Item = &TaskSummary> {
     let tasks = service.tasks.iter();
-    tasks.filter(|task| task.is_up_to_date && task.state == TaskState::Failed)
+    tasks.filter(|task| task.is_up_to_date && task.has_crashed())
 }

@@ -70,6 +70,8 @@ pub struct TaskSummary {
     pub is_up_to_date: bool,
     /// True if it gets new traffic: it is healthy, and no guard holds it back or keeps it in reserve.
     pub is_serving: bool,
+    /// True if it has failed while its daemon was away, as in a reboot.
+    pub is_interrupted: bool,
     /// What keeps it from running, or from being known to run.
     pub blocker: Option<Blocker>,
     /// Its error, the reason why it waits, or the progress of its image pull, for users.
@@ -106,6 +108,11 @@ impl TaskSummary {
     /// Returns true if the task is meant to run.
     pub fn is_wanted(&self) -> bool {
         self.desired <= TaskState::Running
+    }
+
+    /// Returns true if the task has failed by itself.
+    pub fn has_crashed(&self) -> bool {
+        self.state == TaskState::Failed && !self.is_interrupted
     }
 
     /// Sets the remark and the blocker from the texts of a status, which is all that released records have.

@@ -220,7 +220,8 @@ impl World {
         }
 
         self.databases.step(&mut self.sim);
-        self.releases.step(&mut self.sim, self.is_calm);
+        let is_calm = self.is_calm && self.faults.is_empty();
+        self.releases.step(&mut self.sim, is_calm);
     }
 
     /// Lets the faults run out, waits until the cluster is stable, and checks it. Returns false if it stays broken.

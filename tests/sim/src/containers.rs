@@ -100,6 +100,13 @@ impl Container {
         Some(owner.volume(IMAGE_VOLUME_TARGET))
     }
 
+    /// Ends the container without a report.
+    pub(crate) fn kill(&mut self) {
+        if matches!(self.state, State::Running { .. }) {
+            self.state = State::Exited { code: KILLED };
+        }
+    }
+
     /// Describes the container to a daemon that has just started.
     pub(crate) fn as_found(&self) -> FoundContainer {
         let state = match self.state {

@@ -201,6 +201,7 @@ mod tests {
             keeps_data: false,
             unnamed_volumes: None,
             startup: None,
+            is_interrupted: false,
         };
         let [old, new] = [OLD, NEW].map(|index| SlotTask {
             id: TaskId(index.into()),

@@ -91,6 +91,7 @@ impl View<'_> {
             node_id: task.node.map(|node| node.to_string()).unwrap_or_default(),
             state: view.state,
             desired: task.desired,
+            is_interrupted: report.is_some_and(|report| report.is_interrupted),
             ..TaskSummary::default()
         };
         summary.set_status(&view.message, &view.error);

@@ -161,6 +161,7 @@ impl Lifecycle {
             keeps_data: false,
             unnamed_volumes: None,
             startup: None,
+            is_interrupted: false,
         };
 
         Self {
@@ -193,6 +194,7 @@ impl Lifecycle {
                 // 137 and 143 are the exit codes after SIGKILL and SIGTERM.
                 let stopped = should_stop && matches!(code, 0 | 137 | 143);
                 life.on_exited(*code, error, stopped, now);
+                life.status.is_interrupted = life.status.state == TaskState::Failed;
             }
         }
         life

@@ -8,6 +8,7 @@ use rand::seq::IndexedRandom;
 use shoal_control::membership::fitness;
 use shoal_protocol::spec::Availability;
 
+use crate::containers::Container;
 use crate::host::Host;
 use crate::{Sim, Situation, trace};
 
@@ -73,9 +74,12 @@ impl ActiveFaults {
         self.inject(sim, host, kind, seconds);
     }
 
-    /// Switches a machine off for a while.
+    /// Switches a machine off for a while. The records of its containers have reached the disk, so it finds them dead.
     pub(super) fn cut_power(&mut self, sim: &mut Sim, host: usize) {
+        let mut containers = sim.hosts[host].containers.clone();
+        containers.values_mut().for_each(Container::kill);
         self.inject(sim, host, Kind::PowerLoss, REBOOT);
+        sim.hosts[host].containers = containers;
     }
 
     /// Kills a daemon, which stays away until its leases have moved.

@@ -334,6 +334,7 @@ mod tests {
                     keeps_data: false,
                     unnamed_volumes: None,
                     startup: None,
+                    is_interrupted: false,
                 };
                 put(Key::TaskStatus(NODE, id), NODE, Value::TaskReport(report));
             }

@@ -514,6 +514,9 @@ impl Control {
                     if self.replica.store().level() < Level::RELEASES {
                         report.startup = None;
                     }
+                    if self.replica.store().level() < Level::STORED_RELEASES {
+                        report.is_interrupted = false;
+                    }
                     debug!(task = %task.short(), state = ?report.state, error = report.error, "task reported");
                     self.write_local_record(
                         Key::TaskStatus(self.me, task),

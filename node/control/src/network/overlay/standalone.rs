@@ -433,6 +433,7 @@ mod tests {
                 keeps_data: false,
                 unnamed_volumes: None,
                 startup: None,
+                is_interrupted: false,
             };
             put(
                 store,

@@ -244,9 +244,11 @@ impl World {
             };
             let before = self.reports.get(&(node, task.id));
             let startup = before.and_then(|report| report.startup.clone());
+            let is_interrupted = before.is_some_and(|report| report.is_interrupted);
             self.reports.insert(
                 (node, task.id),
                 TaskReport {
+                    is_interrupted,
                     startup,
                     keeps_data,
                     since,
@@ -392,6 +394,7 @@ fn report(state: TaskState, error: &str) -> TaskReport {
         keeps_data: false,
         unnamed_volumes: None,
         startup: None,
+        is_interrupted: false,
     }
 }
 

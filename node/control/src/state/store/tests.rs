@@ -109,6 +109,7 @@ pub(super) fn report(message: &str) -> Value {
         keeps_data: false,
         unnamed_volumes: None,
         startup: None,
+        is_interrupted: false,
     })
 }
 

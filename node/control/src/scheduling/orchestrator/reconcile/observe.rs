@@ -122,24 +122,39 @@ impl Reconciler<'_, '_> {
         let Some(report) = self.report(task) else {
             return false;
         };
-        let is_restarted = self.restart_policy().condition != RestartCondition::None
-            && self.restart_policy().max_attempts == 0;
         let has_not_started = match report.state {
             TaskState::Rejected => true,
-            TaskState::Failed => is_restarted && report.exit_code.is_none(),
+            TaskState::Failed => self.is_always_restarted() && report.exit_code.is_none(),
             _ => false,
         };
         has_not_started && self.desired.spec.checks_readiness() && self.desired.is_updated(task)
     }
 
+    /// Returns whether a stack's new task has ended with its machine, and another task will follow. If it has crashed by
+    /// itself while its daemon was away, that one crashes too.
+    fn is_interrupted(&self, task: &SlotTask) -> bool {
+        self.report(task)
+            .is_some_and(|report| report.is_interrupted)
+            && self.is_always_restarted()
+            && self.desired.spec.checks_readiness()
+            && self.desired.is_updated(task)
+    }
+
+    fn is_always_restarted(&self) -> bool {
+        let policy = self.restart_policy();
+        policy.condition != RestartCondition::None && policy.max_attempts == 0
+    }
+
     /// Returns whether the end of a task may be the fault of its node, so that the update waits for another attempt.
     fn may_be_fault_of_node(&self, task: &SlotTask) -> bool {
-        self.is_refused(task) && !self.observations.is_version_refused(self.desired.update)
+        self.is_interrupted(task)
+            || self.is_refused(task) && !self.observations.is_version_refused(self.desired.update)
     }
 
     /// Returns whether a task has ended without counting against the update, because its node may be at fault.
     pub(super) fn needs_another_node(&self, task: &SlotTask) -> bool {
-        self.is_refused(task) && !self.observations.has_failed_update(task.id)
+        self.is_interrupted(task)
+            || self.is_refused(task) && !self.observations.has_failed_update(task.id)
     }
 
     /// Returns whether the task at `position` has exited with 0 after doing its work. That is no failure: a rollback

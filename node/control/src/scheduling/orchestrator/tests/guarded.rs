@@ -358,6 +358,23 @@ fn the_start_timeout_continues_under_each_new_lease_holder() {
 }
 
 #[test]
+fn a_canary_that_ends_with_its_machine_is_replaced_and_judged_again() {
+    let mut world = with_canary(1);
+    world.end(1, TaskState::Failed, "power loss");
+    for report in world.reports.values_mut() {
+        report.is_interrupted = report.state == TaskState::Failed;
+    }
+    world.settle();
+    world.after(10);
+    assert_eq!(world.update_state(), Some(UpdateState::Updating));
+    assert_eq!(world.images(), ["b", "a"]);
+
+    world.judge(&Verdict::Passed);
+    world.after(60);
+    assert_eq!(world.update_state(), Some(UpdateState::Completed));
+}
+
+#[test]
 fn a_canary_is_not_proven_while_its_node_is_silent() {
     let mut world = with_canary(1);
     world.judge(&Verdict::Passed);

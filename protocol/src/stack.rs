@@ -27,6 +27,8 @@ pub const LOCK_EXPIRY: Duration = Duration::from_secs(30);
 pub const PHASE_BUILDING: &str = "building";
 /// A value of [`crate::labels::table::LOCK_PHASE`]: a running release pauses, so that the client's snapshot stays true.
 pub const PHASE_PLANNING: &str = "planning";
+/// A value of [`crate::labels::table::LOCK_PHASE`]: a running release is superseded, as the client changes services by itself.
+pub const PHASE_WRITING: &str = "writing";
 
 impl Key {
     /// Returns the key of a stack's record.

@@ -13,7 +13,7 @@ use crate::dependency::{Awaited, Condition};
 use crate::failure::Cause;
 use crate::handover::{Handovers, Preparation};
 use crate::monitor::{Monitor, Verdict};
-use crate::plan::{Change, Intent, Need, Plan, Purpose, Step};
+use crate::plan::{Change, Intent, Need, OnFailure, Plan, Purpose, Step};
 use crate::request::{Request, Settled};
 use crate::routes::{Check, Routes};
 use crate::slots::{Services, Slots, is_done, is_running};
@@ -54,6 +54,8 @@ pub(crate) struct Checkpoint {
     handovers: Handovers,
     has_pulled: bool,
     has_pruned: bool,
+    /// The services to which somebody else has given another version. From then on, only an undo writes.
+    overtaken: BTreeSet<String>,
     /// The failures so far, the first one first.
     causes: Vec<Cause>,
 }
@@ -130,7 +132,7 @@ impl Release {
     /// Returns the written services that have to converge, each with its monitor.
     pub fn monitors(&self) -> impl Iterator<Item = (&str, &Monitor)> {
         let steps = self.plan.steps.iter().zip(&self.stored.written);
-        let awaited = steps.filter(|(step, _)| !step.is_migration && !self.is_left_alone(step));
+        let awaited = steps.filter(|(step, _)| self.is_judged(step));
         awaited.map(|(step, written)| (step.spec.name.as_str(), &written.monitor))
     }
 
@@ -176,9 +178,9 @@ impl Release {
             return self.succeed();
         }
         self.record(observed.checks, &services);
-        if let Some(name) = self.overtaken_service(&services) {
-            tracing::info!(service = name, "the release was overtaken");
-            return Action::Finish(Outcome::Overtaken(name.to_owned()));
+        self.note_overtaken(&services);
+        if let Some(outcome) = self.overtaken().filter(|_| !self.has_to_judge(&services)) {
+            return Action::Finish(outcome);
         }
 
         if self.judge_services(&services, now) {
@@ -192,7 +194,9 @@ impl Release {
             return self.fail(Some(cause), &services);
         }
 
-        if let Some(action) = self.next_step(&services, now) {
+        if self.stored.overtaken.is_empty()
+            && let Some(action) = self.next_step(&services, now)
+        {
             return action;
         }
         self.conclude(&services, now)
@@ -237,6 +241,12 @@ impl Release {
         !step.change.has_new_spec() && self.was_steady(&step.spec.name)
     }
 
+    fn is_judged(&self, step: &Step) -> bool {
+        !step.is_migration
+            && !self.is_left_alone(step)
+            && !self.stored.overtaken.contains(&step.spec.name)
+    }
+
     fn was_steady(&self, name: &str) -> bool {
         self.stored
             .steady
@@ -253,7 +263,11 @@ impl Release {
             }
             Settled::Repeat => Some(self.repeat_request(services, now)),
             Settled::Refused(message) => Some(self.fail(Some(Cause::Refused(message)), services)),
-            Settled::Abandoned(outcome) => Some(Action::Finish(outcome)),
+            Settled::Overtaken => {
+                self.request = None;
+                None
+            }
+            Settled::Unknown => Some(Action::Finish(Outcome::Unknown)),
         }
     }
 
@@ -288,18 +302,39 @@ impl Release {
         }
     }
 
-    /// Returns a service of the plan to which somebody else has given another version.
-    fn overtaken_service(&self, services: &Services<'_>) -> Option<&str> {
+    /// Notes the services to which somebody else has given another version. No undo changes those.
+    fn note_overtaken(&mut self, services: &Services<'_>) {
         for (position, step) in self.plan.steps.iter().enumerate() {
             let written = self.stored.written.get(position);
-            let service = services.get(step.spec.name.as_str()).copied();
+            let name = &step.spec.name;
+            let service = services.get(name.as_str()).copied();
             if written.is_none_or(Written::is_seen)
                 && write::is_overtaken(step, written.is_some(), service)
+                && self.stored.overtaken.insert(name.clone())
             {
-                return Some(&step.spec.name);
+                tracing::info!(service = name, "the release was overtaken");
             }
         }
-        None
+
+        for name in &self.stored.overtaken {
+            let members = &mut Arc::make_mut(&mut self.plan).members;
+            if let Some(member) = members.iter_mut().find(|member| member.name == *name) {
+                member.on_failure = OnFailure::Overtaken;
+            }
+        }
+    }
+
+    fn overtaken(&self) -> Option<Outcome> {
+        let name = self.stored.overtaken.first()?;
+        Some(Outcome::Overtaken(name.clone()))
+    }
+
+    /// Returns true if a service has got a new version that would return if it were bad.
+    fn has_to_judge(&self, services: &Services<'_>) -> bool {
+        let mut written = self.plan.steps[..self.stored.written.len()].iter();
+        self.plan.purpose != Purpose::Undo
+            && !self.plan.is_detached
+            && written.any(|step| undo::would_return(&self.plan, &step.spec.name, services))
     }
 
     /// Updates the verdict on each written service. Returns true if one has failed whose failure undoes the release. A
@@ -312,7 +347,7 @@ impl Release {
         let mut is_final = false;
         for position in 0..self.stored.written.len() {
             let step = &self.plan.steps[position];
-            if step.is_migration || self.is_left_alone(step) {
+            if !self.is_judged(step) {
                 continue;
             }
 
@@ -335,7 +370,10 @@ impl Release {
     /// Returns true while a service that a site may need does not run the version that it is meant to.
     fn is_in_transition(&self, services: &Services<'_>) -> bool {
         for (position, step) in self.plan.steps.iter().enumerate() {
-            if !step.change.has_new_spec() {
+            // A release that was overtaken leaves the remaining services as they are.
+            let is_given_up = self.stored.overtaken.contains(&step.spec.name)
+                || !self.stored.overtaken.is_empty() && position >= self.stored.written.len();
+            if !step.change.has_new_spec() || is_given_up {
                 continue;
             }
 
@@ -522,7 +560,10 @@ impl Release {
             .pending(&self.plan.routes, services, settled, now)
         {
             Ok(Some(name)) => Action::Wait(Wait::Route(name)),
-            Ok(None) => self.prune(services, now).unwrap_or_else(|| self.succeed()),
+            Ok(None) => match self.overtaken() {
+                Some(outcome) => Action::Finish(outcome),
+                None => self.prune(services, now).unwrap_or_else(|| self.succeed()),
+            },
             Err(cause) => self.fail(Some(cause), services),
         }
     }

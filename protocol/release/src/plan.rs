@@ -209,6 +209,8 @@ pub enum OnFailure {
     RanOnce,
     /// It has exchanged data, a port or a route with a service that stays.
     Linked,
+    /// Somebody else has given it another version.
+    Overtaken,
 }
 
 /// Which routes have to work after a release.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use shoal_protocol::Time;
 
-use crate::action::{Operation, Outcome, Response};
+use crate::action::{Operation, Response};
 use crate::monitor::Monitor;
 use crate::plan::Plan;
 use crate::slots::Services;
@@ -31,7 +31,10 @@ pub(crate) enum Settled {
     Done,
     Repeat,
     Refused(String),
-    Abandoned(Outcome),
+    /// Somebody else has given the service another version, so the write is dropped.
+    Overtaken,
+    /// It has had no response for too long.
+    Unknown,
 }
 
 impl Request {
@@ -74,13 +77,13 @@ impl Request {
             Some(Response::Conflict | Response::InDoubt) | None => {}
         }
         if now >= self.began + REPEAT_MAX {
-            return Settled::Abandoned(Outcome::Unknown);
+            return Settled::Unknown;
         }
         if let Operation::Write(write) = &self.operation
             && let step = &plan.steps[write.step]
             && is_overtaken(step, false, services.get(step.spec.name.as_str()).copied())
         {
-            return Settled::Abandoned(Outcome::Overtaken(step.spec.name.clone()));
+            return Settled::Overtaken;
         }
 
         tracing::debug!(?response, "a request has to be repeated");

@@ -41,6 +41,8 @@ pub enum Stay {
     RanOnce,
     /// It has exchanged data, a port or a route with a service that stays.
     Linked,
+    /// Somebody else has given it another version.
+    Overtaken,
 }
 
 impl fmt::Display for Stay {
@@ -50,6 +52,7 @@ impl fmt::Display for Stay {
             Self::Configured => "its update settings do not ask for a rollback",
             Self::RanOnce => "its work cannot be undone",
             Self::Linked => "it has exchanged data, a port or a route with a service that stays",
+            Self::Overtaken => "another update has changed it since",
         })
     }
 }
@@ -64,6 +67,7 @@ impl OnFailure {
             Self::Configured => Some(Stay::Configured),
             Self::RanOnce => Some(Stay::RanOnce),
             Self::Linked => Some(Stay::Linked),
+            Self::Overtaken => Some(Stay::Overtaken),
         }
     }
 }
@@ -96,6 +100,12 @@ enum Password<'a> {
 pub(crate) fn is_possible(plan: &Plan, services: &Services<'_>) -> bool {
     let mut members = plan.members.iter();
     members.any(|member| reason_to_stay(member, services).is_none())
+}
+
+/// Returns true if the service `name` would return if the release failed now.
+pub(crate) fn would_return(plan: &Plan, name: &str, services: &Services<'_>) -> bool {
+    let mut members = plan.members.iter();
+    members.any(|member| member.name == name && reason_to_stay(member, services).is_none())
 }
 
 fn reason_to_stay(member: &Member, services: &Services<'_>) -> Option<Stay> {

@@ -125,11 +125,11 @@ pub const LOCK_SUPERSEDED: Label = internal(
     "on the lock of a stack: a newer command is taking it",
 );
 
-/// Marks the lock of a client that submits its release to the cluster. See [`crate::stack::PHASE_BUILDING`].
+/// Says what the holder of a lock means for a running release. See [`crate::stack::PHASE_BUILDING`].
 pub const LOCK_PHASE: Label = internal(
     "shoal.stack.phase",
     Place::File,
-    "on the lock of a stack: its holder is `building` or `planning`, and will submit a release",
+    "on the lock of a stack: its holder is `building`, `planning` or `writing`",
 );
 
 /// Has the result of the last entry in a stack's history.

@@ -10,6 +10,7 @@ use super::files::FileArgs;
 use super::images::{self, ResolveImage};
 use super::lock::{Lock, Purpose};
 use super::plan::deployment::{self, Options};
+use super::plan::review::Question;
 use super::plan::{Plan, review, volumes};
 use super::selection::{self, Selection};
 use super::{
@@ -131,37 +132,14 @@ async fn deploy(
         lock.while_waiting(&[], wait).await??;
     }
 
-    // A build takes minutes, so the snapshot is read after it.
-    lock.begin_planning().await?;
-    let mut cluster = Cluster::read(client, &stack.name).await?;
-    let active = migrations::before_deployment(&stack, &cluster);
-    if !active.is_empty() && !args.apply.dry_run {
-        migrations::wait(client, lock, &active, &cluster, args.apply.wait_limit()).await?;
-        cluster = Cluster::read(client, &stack.name).await?;
-    }
-
-    pin_images(client, args, &mut stack, &selection, &mut cluster).await?;
-    let specs = stack.services.iter().map(|service| &service.spec);
-    cluster.read_eligible(client, specs.collect()).await?;
-    discovery::label(&mut stack, &cluster);
-
-    let mut options = Options {
+    let options = Options {
         prunes: args.prune,
         migrates: args.migrate_data == Some(true),
         runs_old_migrations: args.run_old_migrations,
         skips_checks: args.apply.skip_checks,
         selection,
     };
-    let mut plan = make_plan(client, stack.clone(), &options, &mut cluster).await?;
-    if options.migrates {
-        migrate_data::require_complete(&plan.question)?;
-    }
-
-    let may_ask = args.migrate_data.is_none() && !args.apply.dry_run;
-    if may_ask && migrate_data::ask(&plan.question).await? {
-        options.migrates = true;
-        plan = make_plan(client, stack, &options, &mut cluster).await?;
-    }
+    let (mut plan, cluster) = plan_with_consent(client, args, &stack, options, lock).await?;
     plan.commit = commit;
     plan.warnings
         .extend(migrate_data::offer(&plan, args.apply.dry_run));
@@ -179,6 +157,67 @@ async fn deploy(
         plan,
         cluster,
     }))
+}
+
+/// Plans a deployment, and asks what to do if that would leave data behind. A running release does not wait for the
+/// answer, so the plan is made again afterwards.
+async fn plan_with_consent(
+    client: &Client,
+    args: &DeployArgs,
+    stack: &Stack,
+    mut options: Options,
+    lock: &Lock<'_>,
+) -> Result<(Plan, Cluster), CliError> {
+    let may_ask = args.migrate_data.is_none() && !args.apply.dry_run;
+    let mut answer: Option<(Question, bool)> = None;
+    loop {
+        let mut stack = stack.clone();
+        let mut cluster = read_cluster(client, args, &mut stack, &options.selection, lock).await?;
+        let mut plan = make_plan(client, stack.clone(), &options, &mut cluster).await?;
+        if options.migrates {
+            migrate_data::require_complete(&plan.question)?;
+        }
+        if !may_ask || !migrate_data::can_ask(&plan.question) {
+            return Ok((plan, cluster));
+        }
+
+        if let Some((asked, migrates)) = &answer
+            && migrate_data::is_same(asked, &plan.question)
+        {
+            if *migrates {
+                options.migrates = true;
+                plan = make_plan(client, stack, &options, &mut cluster).await?;
+            }
+            return Ok((plan, cluster));
+        }
+
+        lock.end_planning().await?;
+        let migrates = migrate_data::ask(&plan.question).await?;
+        answer = Some((plan.question, migrates));
+    }
+}
+
+/// Pauses a running release, reads the snapshot for a plan, and completes the stack from it.
+async fn read_cluster(
+    client: &Client,
+    args: &DeployArgs,
+    stack: &mut Stack,
+    selection: &Selection,
+    lock: &Lock<'_>,
+) -> Result<Cluster, CliError> {
+    lock.begin_planning().await?;
+    let mut cluster = Cluster::read(client, &stack.name).await?;
+    let active = migrations::before_deployment(stack, &cluster);
+    if !active.is_empty() && !args.apply.dry_run {
+        migrations::wait(client, lock, &active, &cluster, args.apply.wait_limit()).await?;
+        cluster = Cluster::read(client, &stack.name).await?;
+    }
+
+    pin_images(client, args, stack, selection, &mut cluster).await?;
+    let specs = stack.services.iter().map(|service| &service.spec);
+    cluster.read_eligible(client, specs.collect()).await?;
+    discovery::label(stack, &cluster);
+    Ok(cluster)
 }
 
 /// Pins the images of the selected services, and records in `cluster` whose tags resolve to a new image.

@@ -21,7 +21,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 use shoal_protocol::docker_api::{Created, File, FileBody, KnownError};
 use shoal_protocol::labels::table;
-use shoal_protocol::stack::{LOCK_EXPIRY as EXPIRY, PHASE_BUILDING, PHASE_PLANNING};
+use shoal_protocol::stack::{LOCK_EXPIRY as EXPIRY, PHASE_BUILDING, PHASE_PLANNING, PHASE_WRITING};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
@@ -38,7 +38,7 @@ const HOLDER_LABEL: &str = table::LOCKED_BY.name;
 const WAITING_LABEL: &str = table::LOCK_WAITS_FOR.name;
 /// The label of a lock that a newer command is about to remove.
 const SUPERSEDED_LABEL: &str = table::LOCK_SUPERSEDED.name;
-/// The label of a lock whose holder will submit a release.
+/// The label that says what the holder of a lock does.
 const PHASE_LABEL: &str = table::LOCK_PHASE.name;
 /// Time between two renewals.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
@@ -88,7 +88,7 @@ pub(super) struct Lock<'a> {
     /// True if the stored lock may have that label.
     is_announced: Cell<bool>,
     /// The value for [`PHASE_LABEL`].
-    phase: Cell<Option<&'static str>>,
+    phase: Cell<&'static str>,
     /// True during a submission, which removes the lock.
     is_submitting: Cell<bool>,
     /// Set once the command has begun to change the stack.
@@ -115,9 +115,9 @@ pub(super) async fn hold<T>(
         waits_for: Mutex::default(),
         is_announced: Cell::new(false),
         phase: Cell::new(match purpose {
-            Purpose::Deploy(_) => Some(PHASE_BUILDING),
-            Purpose::Rollback => Some(PHASE_PLANNING),
-            Purpose::Remove | Purpose::Look => None,
+            Purpose::Deploy(_) => PHASE_BUILDING,
+            Purpose::Rollback => PHASE_PLANNING,
+            Purpose::Remove | Purpose::Look => PHASE_WRITING,
         }),
         is_submitting: Cell::new(false),
         has_changes,
@@ -267,12 +267,17 @@ impl Lock<'_> {
 
     /// Has a running release pause, so that the stack can be read for a plan.
     pub(super) async fn begin_planning(&self) -> Result<(), CliError> {
-        self.enter(Some(PHASE_PLANNING)).await
+        self.enter(PHASE_PLANNING).await
+    }
+
+    /// Lets a running release continue. The stack has to be read again afterwards.
+    pub(super) async fn end_planning(&self) -> Result<(), CliError> {
+        self.enter(PHASE_BUILDING).await
     }
 
     /// Supersedes a running release at once, as a client does that changes services by itself.
     pub(super) async fn begin_writing(&self) -> Result<(), CliError> {
-        self.enter(None).await
+        self.enter(PHASE_WRITING).await
     }
 
     /// Runs a submission, which gets the identifier of the lock.
@@ -291,7 +296,7 @@ impl Lock<'_> {
     }
 
     /// Stores a phase. Returns once this client's manager shows it, and so has all earlier writes of a running release.
-    async fn enter(&self, phase: Option<&'static str>) -> Result<(), CliError> {
+    async fn enter(&self, phase: &'static str) -> Result<(), CliError> {
         let Some(path) = self.path() else {
             return Ok(());
         };
@@ -307,7 +312,7 @@ impl Lock<'_> {
             .labels
             .get(PHASE_LABEL)
             .map(String::as_str)
-            != phase
+            != Some(phase)
         {
             if began.elapsed() >= EXPIRY {
                 return Err(self.lost());
@@ -510,10 +515,7 @@ impl Lock<'_> {
     }
 
     fn set_phase_label(&self, labels: &mut BTreeMap<String, String>) {
-        match self.phase.get() {
-            Some(phase) => labels.insert(PHASE_LABEL.to_owned(), phase.to_owned()),
-            None => labels.remove(PHASE_LABEL),
-        };
+        labels.insert(PHASE_LABEL.to_owned(), self.phase.get().to_owned());
     }
 
     async fn update(&self, lock: &File) -> Result<(), CliError> {

@@ -15,12 +15,18 @@ use crate::error::CliError;
 use crate::output::warn;
 use crate::prompt;
 
-/// Returns true if a user at a terminal wants the data to be migrated. Fails if the user cancels the deployment.
-pub(super) async fn ask(question: &Question) -> Result<bool, CliError> {
-    if question.changes.is_empty() || !stdin().is_terminal() || !stderr().is_terminal() {
-        return Ok(false);
-    }
+/// Returns true if there is a question, and a user at a terminal.
+pub(super) fn can_ask(question: &Question) -> bool {
+    !question.changes.is_empty() && stdin().is_terminal() && stderr().is_terminal()
+}
 
+/// Returns true if the answer to one question holds for the other. Their wording may differ, as data grows.
+pub(super) fn is_same(one: &Question, other: &Question) -> bool {
+    one.migratable == other.migratable && one.changes.len() == other.changes.len()
+}
+
+/// Returns true if the user wants the data to be migrated. Fails if the user cancels the deployment.
+pub(super) async fn ask(question: &Question) -> Result<bool, CliError> {
     warn(&question.changes);
     let can_migrate = !question.migratable.is_empty();
     let text = if can_migrate {

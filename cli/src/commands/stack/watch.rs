@@ -34,7 +34,7 @@ const EXIT_INTERRUPTED: u8 = 130;
 /// Flags of `stack watch`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_long_help = "Exit status: 0 if the release has succeeded, and 1 if it has failed or was superseded."
+    after_long_help = "Exit status: 0 if the release has succeeded, and 1 if it has failed or was superseded, or if a client before 0.7 has deployed since."
 )]
 pub(crate) struct WatchArgs {
     /// Suppress progress output
@@ -101,8 +101,13 @@ pub(super) async fn run(client: &Client, args: WatchArgs) -> Result<(), CliError
         }
     };
 
+    let verb = if release.is_active() {
+        "Watching"
+    } else {
+        "No release is running. The last one was"
+    };
     warn(&[format!(
-        "Watching {}: 'shoal stack {}' of {}",
+        "{verb} {}: 'shoal stack {}' of {}",
         release.title(),
         release.command,
         release.author
@@ -232,6 +237,8 @@ impl Watcher<'_> {
             }
             if releases.is_paused && !was_paused {
                 warn(&["The release pauses, as another command prepares the next one".to_owned()]);
+            } else if was_paused && !releases.is_paused {
+                warn(&["The release continues".to_owned()]);
             }
             was_paused = releases.is_paused;
             if let Some(copier) = &mut self.copier {

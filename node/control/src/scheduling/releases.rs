@@ -8,10 +8,12 @@ use std::time::Duration;
 use shoal_protocol::docker_api::{ReleaseStatus, StackReleases};
 use shoal_protocol::labels::table::{LOCK_PHASE, LOCKED_BY};
 use shoal_protocol::object::{FileSpec, ObjectHead};
-use shoal_protocol::stack::{PHASE_BUILDING, ReleaseEntry, ReleaseState, StackRecord};
+use shoal_protocol::stack::{
+    PHASE_BUILDING, PHASE_WRITING, ReleaseEntry, ReleaseState, StackRecord,
+};
 use shoal_protocol::write::Write;
 use shoal_protocol::write::stack::StackChange;
-use shoal_protocol::{Kind, WallTime};
+use shoal_protocol::{Kind, ObjectId, WallTime};
 use shoal_release::Successor;
 
 use crate::state::store::Store;
@@ -38,8 +40,10 @@ pub(crate) enum Phase {
     Building,
     /// It plans from what it has read, so a running release pauses.
     Planning,
-    /// It changes services by itself, as `stack rm` and clients before 0.7 do.
+    /// It changes services by itself, as `stack rm` does.
     Writing,
+    /// It is a client before 0.7, which may change services or fail first. A running release pauses until that is clear.
+    Unknown,
 }
 
 impl Lock {
@@ -50,20 +54,29 @@ impl Lock {
             holder: labels.get(LOCKED_BY.name)?.clone(),
             phase: match labels.get(LOCK_PHASE.name).map(String::as_str) {
                 Some(PHASE_BUILDING) => Phase::Building,
+                Some(PHASE_WRITING) => Phase::Writing,
                 Some(_) => Phase::Planning,
-                None => Phase::Writing,
+                None => Phase::Unknown,
             },
             labels,
         })
     }
 }
 
-/// Returns the lock for which the running release of a stack has to pause.
-pub(crate) fn successor(record: &StackRecord, store: &Store) -> Option<Successor> {
+/// Returns the lock of a stack, with its config.
+pub(crate) fn lock<'a>(
+    record: &StackRecord,
+    store: &'a Store,
+) -> Option<(ObjectId, &'a ObjectHead, Lock)> {
     let mut configs = store.objects(Kind::Config);
     let (id, head, _) = configs.find(|(_, head, _)| head.name == record.lock)?;
-    let lock = Lock::read(head).filter(|lock| lock.phase != Phase::Building)?;
-    Some(Successor {
+    Some((id, head, Lock::read(head)?))
+}
+
+/// Returns the lock for which the running release of a stack has to pause.
+pub(crate) fn successor(record: &StackRecord, store: &Store) -> Option<Successor> {
+    let (id, head, lock) = lock(record, store)?;
+    (lock.phase != Phase::Building).then_some(Successor {
         id,
         index: head.index,
         holder: lock.holder,

@@ -41,6 +41,40 @@ fn another_version_overtakes_a_release_before_and_after_its_write() {
 }
 
 #[test]
+fn an_update_of_one_service_leaves_the_others_judged() {
+    for route in [CheckOutcome::Passed, CheckOutcome::Failed] {
+        let mut world = World::new(&[
+            server("app", "1"),
+            server("worker", "1"),
+            site("front", "1"),
+        ]);
+        world.change(server("app", "2"));
+        world.change(server("worker", "2"));
+        world.run(3);
+        world.complete("app");
+
+        let worker = world.service("worker");
+        worker.index += 1;
+        worker.spec = server("worker", "3");
+        world.route = route;
+
+        match world.run(15) {
+            Action::Undo(_, undo) if route == CheckOutcome::Failed => {
+                assert_eq!(
+                    undo.returning,
+                    [("app".to_owned(), Some(server("app", "1")))]
+                );
+                assert_eq!(undo.staying, [("worker".to_owned(), Stay::Overtaken)]);
+            }
+            Action::Finish(Outcome::Overtaken(name)) if route == CheckOutcome::Passed => {
+                assert_eq!(name, "worker");
+            }
+            action => panic!("{route:?}: {action:?}"),
+        }
+    }
+}
+
+#[test]
 fn a_write_in_doubt_happens_once() {
     for has_happened in [false, true] {
         let (mut world, write) = writing();

@@ -122,7 +122,7 @@ pub fn plan_write(
     // The node that accepted the request ran the same check, but may run another version.
     write.check()?;
 
-    match write {
+    let planned = match write {
         Write::CreateService {
             id,
             spec,
@@ -159,8 +159,7 @@ pub fn plan_write(
             spec,
             data,
             key_generation,
-        } => objects::create(*kind, *id, spec, data, *key_generation, store, at)
-            .map(|planned| stacks::with_supersession(planned, store, at)),
+        } => objects::create(*kind, *id, spec, data, *key_generation, store, at),
         Write::ResealSecret {
             id,
             key_generation,
@@ -171,8 +170,7 @@ pub fn plan_write(
             id,
             version,
             spec,
-        } => objects::update(*kind, *id, *version, spec, store, at)
-            .map(|planned| stacks::with_supersession(planned, store, at)),
+        } => objects::update(*kind, *id, *version, spec, store, at),
         Write::UpdateTls { changes } => tls::update(changes, store, at),
         Write::RemoveObject { kind, id } => objects::remove(*kind, *id, store),
         Write::UpdateStandbyVolumes { changes } | Write::UpdateVolumes { changes } => {
@@ -202,7 +200,8 @@ pub fn plan_write(
             Some(Value::Alerts(alerts.clone())),
             0,
         )),
-    }
+    };
+    Ok(stacks::with_supersession(planned?, store, at))
 }
 
 /// Applies a planned change to a copy of the state, so that further writes can be planned on top of it.

@@ -1,10 +1,11 @@
 //! Plans the writes of [`shoal_protocol::write::stack`].
 //!
 //! A stack has one writer at a time: its running release, or the client that has its lock. The release pauses while a client
-//! plans the next one. It ends in the write by which any other client takes the lock, since that one changes services by
-//! itself.
+//! plans the next one. It ends in the write by which a client begins to change services by itself.
 
 use shoal_protocol::labels::table::LOCK_SUPERSEDED;
+use shoal_protocol::object::FileSpec;
+use shoal_protocol::spec::{LABEL_STACK, ServiceSpec};
 use shoal_protocol::stack::{
     Copies, RELEASES_MAX, ReleaseEntry, ReleaseState, Snapshot, StackRecord,
 };
@@ -77,28 +78,56 @@ pub(super) fn plan(
     })
 }
 
-/// Adds the end of a running release to the write of a config, if that is the lock of a client that will not submit.
+/// Adds the end of a running release to a write by which the holder of its stack's lock takes over.
 pub(super) fn with_supersession(
     mut planned: PlannedWrite,
     store: &Store,
     at: WriteVersion,
 ) -> PlannedWrite {
-    let Some((Key::Object(Kind::Config, _), Some(Value::Object(config)))) = planned.changes.first()
-    else {
-        return planned;
-    };
-    let mut running = store.stacks().filter(|record| record.is_active());
-    let Some(record) = running.find(|record| record.lock == config.head.name) else {
-        return planned;
-    };
-    let Some(lock) = Lock::read(&config.head).filter(|lock| lock.phase == Phase::Writing) else {
-        return planned;
-    };
+    for record in store.stacks().filter(|record| record.is_active()) {
+        let mut changes = planned.changes.iter();
+        let Some(lock) = changes.find_map(|change| takeover(record, change, store)) else {
+            continue;
+        };
 
-    let record = superseded(record, &lock.holder, at);
-    planned.changes.extend(end(&record, store));
-    planned.changes.push(record_change(record));
+        let record = superseded(record, &lock.holder, at);
+        planned.changes.extend(end(&record, store));
+        planned.changes.push(record_change(record));
+    }
     planned
+}
+
+/// Returns the lock whose holder takes a stack over with this change.
+fn takeover(record: &StackRecord, change: &(Key, Option<Value>), store: &Store) -> Option<Lock> {
+    if let (Key::Object(Kind::Config, _), Some(Value::Object(config))) = change
+        && config.head.name == record.lock
+    {
+        return Lock::read(&config.head).filter(|lock| match lock.phase {
+            Phase::Writing => true,
+            // An older client would take held services for those of a dead one.
+            Phase::Unknown => !ended_holds(record, store).is_empty(),
+            Phase::Building | Phase::Planning => false,
+        });
+    }
+
+    let (.., lock) = releases::lock(record, store)?;
+    (lock.phase == Phase::Unknown && changes_stack(record, change, store)).then_some(lock)
+}
+
+/// Returns true for a change of a stack's service, and for the removal of one of its configs, such as a rollback record.
+fn changes_stack(record: &StackRecord, change: &(Key, Option<Value>), store: &Store) -> bool {
+    let is_of_stack = |spec: &ServiceSpec| spec.stack() == Some(&record.name);
+    match change {
+        (Key::Service(_), Some(Value::Service(service))) => {
+            ServiceSpec::read(&service.spec).is_ok_and(|spec| is_of_stack(&spec))
+        }
+        (Key::Service(id), None) => store.service_spec(*id).is_some_and(is_of_stack),
+        (Key::Object(Kind::Config, id), None) => store
+            .object(Kind::Config, *id)
+            .and_then(|config| FileSpec::read(&config.spec).ok())
+            .is_some_and(|config| config.labels.get(LABEL_STACK) == Some(&record.name)),
+        _ => false,
+    }
 }
 
 fn submit(

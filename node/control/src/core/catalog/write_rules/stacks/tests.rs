@@ -2,7 +2,7 @@ use serde_json::{Value as Json, json};
 use shoal_protocol::labels::table::{HISTORY, LOCK_PHASE, LOCKED_BY, RESULT, ROLLBACK, UNFINISHED};
 use shoal_protocol::object::FileSpec;
 use shoal_protocol::spec::LABEL_STACK;
-use shoal_protocol::stack::{PHASE_BUILDING, PHASE_PLANNING, ReleaseProgress};
+use shoal_protocol::stack::{PHASE_BUILDING, PHASE_PLANNING, PHASE_WRITING, ReleaseProgress};
 use shoal_protocol::write::Write;
 use shoal_protocol::write::release::HoldStep;
 use shoal_protocol::write::stack::{Cleanup, RecordFate};
@@ -134,7 +134,8 @@ fn the_phase_of_a_lock_decides_whether_a_release_continues() {
     for (phase, may_write, state) in [
         (Some(PHASE_BUILDING), true, ReleaseState::Running),
         (Some(PHASE_PLANNING), false, ReleaseState::Running),
-        (None, false, ReleaseState::Superseded),
+        (Some(PHASE_WRITING), false, ReleaseState::Superseded),
+        (None, false, ReleaseState::Running),
     ] {
         let mut store = running();
         let lock = lock(&mut store, phase);
@@ -156,6 +157,30 @@ fn the_phase_of_a_lock_decides_whether_a_release_continues() {
             state.is_active(),
             "{phase:?}"
         );
+    }
+}
+
+#[test]
+fn an_older_client_supersedes_a_release_with_its_first_change_of_the_stack() {
+    for (stack, want) in [
+        ("s", ReleaseState::Superseded),
+        ("other", ReleaseState::Running),
+    ] {
+        let mut store = running();
+        lock(&mut store, None);
+
+        let spec = json!({
+            "Name": "new",
+            "Labels": {"com.docker.stack.namespace": stack},
+            "TaskTemplate": {"ContainerSpec": {"Image": "a"}},
+        });
+        let write = Write::CreateService {
+            id: ServiceId(99),
+            spec: spec.to_string(),
+            credentials: None,
+        };
+        apply_write(&mut store, &write).unwrap();
+        assert_eq!(states(&store), [want], "{stack}");
     }
 }
 

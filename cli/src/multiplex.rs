@@ -11,7 +11,7 @@ use crate::error::CliError;
 use crate::output::written;
 
 /// The stream that a frame was written to.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Stream {
     Stdout,
     Stderr,

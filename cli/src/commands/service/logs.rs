@@ -294,7 +294,14 @@ async fn add_line(
     };
 
     let written = WallTime::parse(time).unwrap_or_default();
-    if prefixes.args.until.is_none_or(|until| written <= until) {
+    if prefixes.args.until.is_some_and(|until| written > until) {
+        return;
+    }
+
+    // Drivers store a long line in parts, each with the time and the details.
+    if buffer.is_within_line(details, stream) {
+        buffer.push(details, WallTime::default(), stream, text.to_vec());
+    } else {
         let line = prefixes.render(time, details, text).await;
         buffer.push(details, written, stream, line);
     }

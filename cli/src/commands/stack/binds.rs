@@ -22,6 +22,7 @@ use super::cluster::Cluster;
 use super::remarks::Remarks;
 
 mod archive;
+mod engine_files;
 mod explain;
 mod host_network;
 pub(super) mod local;
@@ -214,6 +215,9 @@ pub(super) fn translate(
         ..Remarks::default()
     };
     remarks.extend(explain::explain(stack, sources, &chosen, cluster));
+    remarks
+        .warnings
+        .extend(engine_files::warnings(stack, cluster));
 
     let created = new_storage(sources, &chosen);
     // An empty volume is created by its first task, wherever that runs. Only a directory, or a volume that the client
@@ -259,7 +263,11 @@ fn new_storage<'a>(
                 };
                 created.insert(&volume.name, new);
             }
-            Storage::Host(_) | Storage::Secrets | Storage::Copy | Storage::Volume(_) => {}
+            Storage::Host(_)
+            | Storage::Absent
+            | Storage::Secrets
+            | Storage::Copy
+            | Storage::Volume(_) => {}
         }
     }
     created
@@ -374,6 +382,7 @@ impl Rewriter<'_> {
                 mount.bind_options.get_or_insert_default().create_mountpoint = true;
                 mounts.push(mount);
             }
+            Storage::Absent => {}
             Storage::Secrets => {
                 for name in tmpfs_directories(source) {
                     let target = join(&mount.target, name);

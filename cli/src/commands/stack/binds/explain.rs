@@ -6,12 +6,13 @@ use shoal_compose::Stack;
 use shoal_protocol::Level;
 use shoal_protocol::spec::Mount;
 
+use super::engine_files;
 use super::source::{Content, Source, Sources};
 use super::storage::{Edits, Storage, running_mount};
 use crate::commands::stack::cluster::Cluster;
 use crate::commands::stack::remarks::Remarks;
 
-/// Returns remarks on the writable sources that have files. The stack's mounts must be translated already.
+/// Returns remarks on the sources that are left out, and on the writable ones that have files. The stack's mounts must be translated already.
 pub(super) fn explain(
     stack: &Stack,
     sources: &Sources,
@@ -21,6 +22,12 @@ pub(super) fn explain(
     let mut remarks = Remarks::default();
     for source in sources.values() {
         let storage = &chosen[&source.path];
+        if *storage == Storage::Absent && !engine_files::is_of_engine(&source.path) {
+            remarks.warnings.push(format!(
+                "{} is not mounted, as it exists neither here nor on a node; remove the mount, or create it on the nodes and deploy again",
+                source.key
+            ));
+        }
         if !source.is_writable || source.files().next().is_none() {
             continue;
         }
@@ -98,6 +105,10 @@ fn note(source: &Source, storage: &Storage) -> Option<String> {
                  settings, mount it with :ro"
             ))
         }
-        Storage::Host(_) | Storage::NewDirectory | Storage::Secrets | Storage::Volume(_) => None,
+        Storage::Host(_)
+        | Storage::NewDirectory
+        | Storage::Absent
+        | Storage::Secrets
+        | Storage::Volume(_) => None,
     }
 }

@@ -55,6 +55,8 @@ pub(super) enum Storage {
     Host(String),
     /// In a directory that a node creates at the path of the source.
     NewDirectory,
+    /// Nowhere: it does not exist, and no service could put anything into it.
+    Absent,
     /// In a read-only secret for each file.
     Secrets,
     /// In an archive, of which each task gets a copy.
@@ -88,7 +90,7 @@ impl Storage {
         match self {
             Self::Secrets => true,
             Self::Volume(volume) => volume.edits == Edits::Overlaid,
-            Self::Host(_) | Self::NewDirectory | Self::Copy => false,
+            Self::Host(_) | Self::NewDirectory | Self::Absent | Self::Copy => false,
         }
     }
 }
@@ -120,7 +122,8 @@ pub(super) fn choose(
         let is_in_host_directory = parents(path).any(|parent| match chosen.get(parent) {
             Some(Storage::Host(host)) => host == parent && sources[parent].is_in_project(),
             Some(Storage::NewDirectory) => true,
-            Some(Storage::Secrets | Storage::Copy | Storage::Volume(_)) | None => false,
+            Some(Storage::Absent | Storage::Secrets | Storage::Copy | Storage::Volume(_))
+            | None => false,
         });
         let storage = chooser
             .choose(source, is_in_host_directory)
@@ -324,15 +327,18 @@ impl Chooser<'_> {
         }
 
         let is_relative = source.mounts.iter().any(|(_, bind)| bind.is_relative);
+        let is_of_nodes = !is_relative || is_in_host_directory;
         Ok(match content {
             Content::Unsendable => return Err(self.unsendable_error(source)),
             Content::Missing if !source.mounts.iter().any(|(_, bind)| bind.create_host_path) => {
                 return Err(MountError::Missing);
             }
             Content::Settings | Content::Mixed => self.storage_for_files(source),
-            Content::Missing | Content::Empty if !is_relative || is_in_host_directory => {
+            Content::Missing | Content::Empty if is_of_nodes && self.has_writer(source) => {
                 Storage::NewDirectory
             }
+            // An empty directory would hide what the image has there, such as `/etc/timezone`.
+            Content::Missing if is_of_nodes => Storage::Absent,
             // With no files to send, this mounts only an empty, read-only directory, which needs no particular node.
             Content::Missing | Content::Empty if !source.is_writable => Storage::Secrets,
             Content::Data if source.is_file() => Storage::Volume(self.volume(source, Layout::File)),
@@ -340,6 +346,11 @@ impl Chooser<'_> {
                 Storage::Volume(self.volume(source, Layout::Directory))
             }
         })
+    }
+
+    /// Returns true if a service can write to a source, or to a path below it.
+    fn has_writer(&self, source: &Source) -> bool {
+        source.is_writable || nested(self.sources, &source.path).any(|(_, inner)| inner.is_writable)
     }
 
     /// Chooses the storage for files that are sent with each deployment.
@@ -520,6 +531,8 @@ impl Chooser<'_> {
             ""
         };
         let edits = match layout {
+            // It may have been empty at first, so what it has now decides.
+            Layout::Directory if self.has_gained_settings(source) => Edits::Merged,
             Layout::Directory | Layout::File => Edits::Never,
             Layout::SentDirectory | Layout::SentFile if self.is_sent_as_archive(source) => {
                 Edits::Merged
@@ -533,6 +546,10 @@ impl Chooser<'_> {
             subpath: subpath.to_owned(),
             edits,
         }
+    }
+
+    fn has_gained_settings(&self, source: &Source) -> bool {
+        matches!(source.content(), Content::Settings | Content::Mixed) && source.packed().is_some()
     }
 
     /// Returns true if a source refers to a path on the nodes, as it does in Swarm.

@@ -4,7 +4,7 @@ use std::io::Read;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use shoal_protocol::docker_api::NodeState;
+use shoal_protocol::docker_api::{NodeState, Plugin};
 use shoal_protocol::spec::sent_files::ARCHIVE_BYTES_MAX;
 use shoal_protocol::{Kind, Level};
 
@@ -271,6 +271,72 @@ fn a_directory_is_not_created_while_its_data_may_be_elsewhere() {
         .push(("n2".to_owned(), "/nowhere/x".to_owned()));
     fixture.deploy(&file);
     assert_eq!(summary(&fixture, "s_a"), "bind /x, node.id==n2");
+}
+
+#[test]
+fn a_missing_path_that_nobody_writes_is_left_out_until_a_node_has_it() {
+    let file = file(&["/nowhere/timezone:/etc/timezone:ro"]);
+    let mut fixture = Fixture::upgraded();
+    let warnings = fixture.plan(&file).unwrap().warnings;
+    assert!(
+        warnings[0].starts_with("/nowhere/timezone is not mounted"),
+        "{warnings:?}"
+    );
+    fixture.deploy(&file);
+    assert_eq!(summary(&fixture, "s_a"), "");
+
+    fixture
+        .host_paths
+        .push(("n2".to_owned(), "/nowhere/timezone".to_owned()));
+    fixture.deploy(&file);
+    assert_eq!(summary(&fixture, "s_a"), "bind /etc/timezone");
+}
+
+#[test]
+fn a_directory_that_was_empty_at_first_gets_later_settings_but_no_data() {
+    for (name, want) in [("config/app.conf", "merged"), ("config/app.db", "volume")] {
+        let file = file(&["./config:/config"]);
+        let mut fixture = Fixture::upgraded();
+        fixture.deploy(&file);
+        fixture.write(name, "text");
+        fixture.deploy(&file);
+
+        assert_eq!(storage(&fixture), want);
+        let container = &fixture.cluster.services["s_a"]
+            .spec
+            .task_template
+            .container_spec;
+        assert_eq!(container.mounts[0].source, object_name("s", "./config"));
+        assert_eq!(fixture.deploy(&file), [""; 0]);
+    }
+}
+
+#[test]
+fn a_mount_of_the_engines_files_names_what_to_use_without_it() {
+    for (mount, want) in [
+        (
+            "/var/lib/docker/:/var/lib/docker:ro",
+            "shoal_task_memory_bytes",
+        ),
+        (
+            "/var/lib/docker/containers:/logs:ro",
+            "the log driver journald",
+        ),
+        ("/var/lib/docker/volumes:/volumes", "by their names"),
+    ] {
+        let mut fixture = Fixture::upgraded();
+        for node in &mut fixture.cluster.nodes {
+            node.description.engine.plugins = vec![Plugin {
+                name: "embedded".to_owned(),
+                ..Plugin::default()
+            }];
+        }
+        let warnings = fixture.plan(&file(&[mount])).unwrap().warnings;
+        assert!(
+            matches!(&warnings[..], [only] if only.contains(want)),
+            "{warnings:?}"
+        );
+    }
 }
 
 #[test]

@@ -19,13 +19,13 @@ use super::{
     handover, migrations, old_migrations, release, versions, volumes,
 };
 use crate::commands::service::split_volume_warnings;
-use crate::commands::stack::belongs;
 use crate::commands::stack::binds::Translation;
 use crate::commands::stack::cluster::Cluster;
 use crate::commands::stack::release::Release;
 use crate::commands::stack::renames::{self, Renames};
 use crate::commands::stack::rollback_record::{Previous, Record, before_removal, last_good_spec};
 use crate::commands::stack::selection::Selection;
+use crate::commands::stack::{belongs, discovery};
 
 /// The flags of a deployment that shape its plan.
 #[derive(Debug, Clone, Default)]
@@ -64,6 +64,7 @@ pub(crate) fn plan(
         }
     }
     plan.warnings.extend(binds.remarks.warnings);
+    plan.warnings.extend(discovery::sentinel_warning(&stack));
     plan.warnings
         .extend(exposed_secrets::warnings(&stack, cluster));
 

@@ -394,15 +394,21 @@ fn create(directory: &BundleDir, prepared: Prepared) -> Result<Created, Supervis
     let (container_ends, supervisor_ends) =
         setup::open(&bundle, prepared.uid).map_err(failed(what))?;
 
-    let (spec, capabilities) =
+    let (mut spec, capabilities) =
         runtime_spec::without_capabilities(prepared.spec).ok_or_else(|| {
             SuperviseError::Failed("the specification has no capabilities".to_owned())
         })?;
+    let is_init = bundle.plan.spec.init == Some(true) && bundle.init.is_none();
+    if is_init && let Some(process) = spec.process_mut() {
+        // The program inherits the profile of its init process, which allows no further change.
+        process.set_apparmor_profile(None);
+    }
     let executor = executor::FilteringExecutor {
         program: prepared.program,
         args: bundle.args.clone(),
         env: bundle.env.clone(),
-        is_init: bundle.plan.spec.init == Some(true) && bundle.init.is_none(),
+        is_init,
+        profile: bundle.profile.clone(),
         filters,
         capabilities,
         error_pipe: Arc::new(File::from(OwnedFd::from(error_writer))),

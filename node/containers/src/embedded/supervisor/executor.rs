@@ -32,6 +32,8 @@ pub struct FilteringExecutor {
     pub env: Vec<String>,
     /// True if this process remains as the container's init process, and the program becomes its child.
     pub is_init: bool,
+    /// The AppArmor profile, which an init process has to apply by itself.
+    pub profile: Option<String>,
     pub filters: Filters,
     pub capabilities: LinuxCapabilities,
     /// Receives the errno if the program cannot be executed; close-on-exec.
@@ -61,7 +63,7 @@ impl Executor for FilteringExecutor {
 
         reset_signals();
         let forked = if self.is_init {
-            init::fork_program(self.error_pipe.as_fd())
+            init::fork_program(self.error_pipe.as_fd(), self.profile.as_deref())
         } else {
             Ok(())
         };

@@ -2,12 +2,14 @@
 //! signals to the program, reaps orphans, and exits with the program's status.
 //!
 //! It is the container's first process itself, which forks instead of executing the program. By then it has the
-//! container's namespaces, user, capabilities and filters, and it runs a sealed copy of the daemon.
+//! container's namespaces, user, capabilities, filters and AppArmor profile, and it runs a sealed copy of the daemon.
 
-use std::io;
+use std::fs::OpenOptions;
+use std::io::{self, Write};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsRawFd, BorrowedFd};
 
+use rustix::fs::{PROC_SUPER_MAGIC, fstatfs};
 use rustix::process::{DumpableBehavior, geteuid, getpid, set_dumpable_behavior, setpgid};
 use rustix::termios::tcsetpgrp;
 use rustix::thread::{CapabilitySet, CapabilitySets, set_capabilities, set_name};
@@ -17,13 +19,15 @@ const FIRST_OTHER_FD: u32 = 3;
 
 /// Forks the process that will execute the program, and returns in that process only. All descriptors except the
 /// standard streams and `error_pipe` are closed, so the caller must finish with exec or `_exit`, and drop nothing.
-pub(super) fn fork_program(error_pipe: BorrowedFd<'_>) -> io::Result<()> {
+pub(super) fn fork_program(error_pipe: BorrowedFd<'_>, profile: Option<&str>) -> io::Result<()> {
     // The program can see the descriptors of its init process, and these give access to the node's files.
     let kept = error_pipe.as_raw_fd().unsigned_abs();
     if kept > FIRST_OTHER_FD {
         close_range(FIRST_OTHER_FD, kept - 1)?;
     }
     close_range(kept + 1, u32::MAX)?;
+    // This comes before the fork, so that the program never sees its init process otherwise.
+    become_init(profile)?;
 
     let signals = all_signals();
     set_signal_mask(libc::SIG_BLOCK, &signals);
@@ -38,7 +42,6 @@ pub(super) fn fork_program(error_pipe: BorrowedFd<'_>) -> io::Result<()> {
             Ok(())
         }
         program => {
-            become_init()?;
             close_range(kept, kept)?;
             let status = supervise(program, &signals);
             // SAFETY: this exits the process without running any code of the supervisor.
@@ -48,7 +51,10 @@ pub(super) fn fork_program(error_pipe: BorrowedFd<'_>) -> io::Result<()> {
 }
 
 /// Does what an exec would do to this process.
-fn become_init() -> io::Result<()> {
+fn become_init(profile: Option<&str>) -> io::Result<()> {
+    if let Some(profile) = profile {
+        change_profile(profile)?;
+    }
     if !geteuid().is_root() {
         let none = CapabilitySets {
             effective: CapabilitySet::empty(),
@@ -60,6 +66,17 @@ fn become_init() -> io::Result<()> {
     set_name(c"docker-init")?;
     // Scripts write to the container's log through `/proc/1/fd/1`.
     Ok(set_dumpable_behavior(DumpableBehavior::Dumpable)?)
+}
+
+/// Confines this process at once, where the runtime would do so at the next exec. Source: aa_change_profile(2).
+fn change_profile(profile: &str) -> io::Result<()> {
+    let open = |path: &str| OpenOptions::new().write(true).open(path);
+    let mut attribute =
+        open("/proc/self/attr/apparmor/current").or_else(|_| open("/proc/self/attr/current"))?;
+    if fstatfs(&attribute)?.f_type != PROC_SUPER_MAGIC {
+        return Err(io::Error::from_raw_os_error(libc::EPERM));
+    }
+    attribute.write_all(format!("changeprofile {profile}").as_bytes())
 }
 
 /// Forwards signals and reaps children until the program exits. Returns its exit code, or 128 + the signal that killed

@@ -55,6 +55,7 @@ pub mod machine;
 mod member;
 mod membership;
 mod metrics;
+mod mounted_sockets;
 mod node_state;
 mod peer_api;
 mod readiness;

@@ -1,6 +1,7 @@
 //! Runs the containers of a node, either with Docker Engine ([`docker`]) or with shoal's own runtime ([`embedded`]).
 //! Both implement [`driver::Driver`].
 
+pub mod api_socket;
 pub mod clock;
 #[cfg(any(test, feature = "testing"))]
 pub mod conformance;
@@ -13,3 +14,4 @@ pub mod log_archive;
 #[cfg(any(test, feature = "testing"))]
 pub mod log_capture;
 mod memory;
+mod mount_table;

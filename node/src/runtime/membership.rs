@@ -186,6 +186,7 @@ impl Daemon {
             .node_status(driver.as_ref(), reported_status(&start.records, node))
             .await?;
         let found = standalone::startup_events(node, &driver, &self.config.data_dir).await?;
+        super::mounted_sockets::spawn(driver.clone(), &self.config);
 
         let expires = expiry(&start.membership, &start.key.public_key())?;
         let opened = self

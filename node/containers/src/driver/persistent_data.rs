@@ -5,15 +5,14 @@
 //! from a file or a socket, or a local disk from storage that all machines share.
 
 use std::collections::BTreeSet;
-use std::ffi::OsString;
 use std::fs;
-use std::os::unix::ffi::OsStringExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use shoal_protocol::spec::image_volumes;
 use shoal_protocol::value::UnnamedVolumes;
 
 use super::sent_files::COPIES_DIRECTORY;
+use crate::mount_table;
 
 /// Local file systems that the kernel lists as `nodev`.
 const WITHOUT_DEVICE: [&str; 2] = ["overlay", "zfs"];
@@ -90,29 +89,17 @@ fn writable(mounts: &str, kinds: &str, ephemeral: &[String]) -> Vec<(PathBuf, Ba
         .collect();
 
     let mut found = Vec::new();
-    for (mount, filesystem) in mounts.lines().filter_map(|line| line.split_once(" - ")) {
-        let mount: Vec<&str> = mount.split(' ').collect();
-        let filesystem: Vec<&str> = filesystem.split(' ').collect();
-        let ([_, _, _, source, point, options, ..], [kind, _, super_options, ..]) =
-            (&mount[..], &filesystem[..])
-        else {
-            continue;
-        };
-
-        if *point == "/" || !is_writable(options) || !is_writable(super_options) {
+    for mount in mount_table::parse(mounts) {
+        if mount.point == Path::new("/") || !mount.is_writable {
             continue;
         }
-        if let Some(backing) = backing(source, ephemeral)
-            && (backing != Backing::Named || local.contains(kind))
+        if let Some(backing) = backing(&mount.source.to_string_lossy(), ephemeral)
+            && (backing != Backing::Named || local.contains(mount.kind.as_str()))
         {
-            found.push((PathBuf::from(unescape(point)), backing));
+            found.push((mount.point, backing));
         }
     }
     found
-}
-
-fn is_writable(options: &str) -> bool {
-    options.split(',').any(|option| option == "rw")
 }
 
 /// Classifies the source of a mount by the directories above it. Returns `None` for a file that shoal provides.
@@ -130,24 +117,6 @@ fn backing(source: &str, ephemeral: &[String]) -> Option<Backing> {
         }
     }
     Some(Backing::Named)
-}
-
-/// Decodes a path in which the kernel wrote characters such as spaces as a backslash and three octal digits.
-fn unescape(text: &str) -> OsString {
-    let mut parts = text.split('\\');
-    let mut bytes = parts.next().unwrap_or_default().as_bytes().to_vec();
-
-    for part in parts {
-        let digits = part.get(..3);
-        match digits.and_then(|digits| u8::from_str_radix(digits, 8).ok()) {
-            Some(byte) => {
-                bytes.push(byte);
-                bytes.extend(&part.as_bytes()[3..]);
-            }
-            None => bytes.extend(part.as_bytes()),
-        }
-    }
-    OsString::from_vec(bytes)
 }
 
 #[cfg(test)]

@@ -56,7 +56,7 @@ mod init;
 pub mod network;
 mod nsenter;
 pub mod preflight;
-pub(super) mod rootfs;
+pub(crate) mod rootfs;
 mod runtime_spec;
 pub mod security;
 pub mod stdio;

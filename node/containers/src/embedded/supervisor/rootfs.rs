@@ -26,7 +26,7 @@ use crate::driver::{ExecFailure, path_lookup};
 pub mod access;
 mod copy_up;
 mod init_layer;
-pub(super) mod mounts;
+pub(crate) mod mounts;
 mod tmpfs;
 mod users;
 

@@ -291,6 +291,16 @@ fn attributes(mount: &Mount, allows_devices: bool) -> u64 {
     attributes
 }
 
+/// Returns a detached mount of a file.
+pub(crate) fn clone_file(source: &Path, is_read_only: bool) -> io::Result<OwnedFd> {
+    let attributes = if is_read_only {
+        libc::MOUNT_ATTR_RDONLY
+    } else {
+        0
+    };
+    clone_tree(source, false, attributes, Propagation::Rprivate)
+}
+
 /// Tries the system calls that bind mounts need.
 pub(crate) fn try_clone(source: &Path) -> io::Result<()> {
     clone_tree(source, false, libc::MOUNT_ATTR_RDONLY, Propagation::Unset).map(drop)

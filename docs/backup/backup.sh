@@ -44,7 +44,7 @@ back_up_volume() {
 # Removes only the locks of runs that were killed.
 restic unlock
 
-# Every task has another host name, and restic groups snapshots by it.
+# Tasks differ in their host names, and restic groups snapshots by it.
 case $1 in
   cluster)
     # Not a pipe into restic, which would store a backup that is cut short.

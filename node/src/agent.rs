@@ -356,9 +356,6 @@ impl Shared {
             }
         };
 
-        if !self.driver.needs_mount_sources() {
-            self.files.remove_from_memory(task);
-        }
         if let Some(volumes) = &self.volumes {
             volumes.moves().refresh();
         }

@@ -290,6 +290,16 @@ pub struct Config {
     )]
     pub generic_resources: Vec<String>,
 
+    /// Directory with CDI files, which describe GPUs and other devices (may be repeated); Docker Engine has its own setting
+    #[arg(
+        long = "cdi-spec-dir",
+        env = "SHOALD_CDI_SPEC_DIR",
+        value_name = "DIR",
+        value_delimiter = ',',
+        default_values = shoal_containers::cdi::DIRECTORIES
+    )]
+    pub cdi_spec_dirs: Vec<PathBuf>,
+
     /// Initialize a cluster, unless this node is already in one
     #[arg(long, env = "SHOALD_INIT", conflicts_with = "join", value_parser = clap::builder::BoolishValueParser::new())]
     pub init: bool,

@@ -41,6 +41,7 @@ pub mod backend;
 mod built_images;
 pub mod clock;
 pub mod command;
+mod devices;
 mod driver_choice;
 mod fitness_checks;
 mod handover;

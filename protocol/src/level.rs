@@ -145,6 +145,13 @@ impl Level {
     /// From this level on, the cluster carries out the releases of stacks, and stores their results ([`crate::stack`]).
     pub const STORED_RELEASES: Level = Level(8);
 
+    /// From this level on, a task that keeps its data keeps its host name, and all nodes resolve that
+    /// ([`crate::spec::ServiceSpec::stable_hostname`]).
+    pub const STABLE_HOSTNAMES: Level = Level(8);
+
+    /// From this level on, nodes offer CDI devices, and services ask for them ([`crate::spec::device_request`]).
+    pub const CDI_DEVICES: Level = Level(8);
+
     /// Refuses `feature` if this level is below `needed`, the level that introduced it.
     pub fn require(self, needed: Level, feature: &str) -> Result<(), LevelTooLow> {
         if self >= needed {

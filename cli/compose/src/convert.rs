@@ -17,6 +17,7 @@ use crate::stack::{Inactive, NAMESPACE_LABEL, Stack, StackService};
 mod build;
 mod container;
 mod depends_on;
+mod devices;
 mod differences;
 mod labels;
 mod mounts;

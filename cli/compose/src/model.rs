@@ -22,8 +22,8 @@ mod scalars;
 mod service;
 mod unsupported;
 
-pub(crate) use deploy::{Deploy, Placement, UpdateConfig};
-pub(crate) use service::{Build, Device, Healthcheck, Mount, Port, Reference, Service, Ulimit};
+pub(crate) use deploy::{Deploy, DeviceRequest, Placement, UpdateConfig};
+pub(crate) use service::{Build, Healthcheck, Mount, Port, Reference, Service, Ulimit};
 pub(crate) use unsupported::Unsupported;
 
 /// The keys by which a service refers to other objects. Only these are read for a service whose profile is inactive.

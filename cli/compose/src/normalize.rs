@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 
 use serde_json::{Map, Value as Json, json};
+use shoal_protocol::spec::device_request::COUNT_ALL;
 use shoal_protocol::units::{Bytes, Nanos, go_duration};
 
 use crate::budget::Budget;
@@ -98,7 +99,13 @@ impl Normalizer<'_> {
             (Kind::Shorthands(fields), _) => {
                 Ok(json!([self.value(node, &Kind::Shorthand(fields))?]))
             }
-            (Kind::Objects(_), _) => list(node, |item| self.object(item, fields)),
+            (Kind::Count, Value::Text(text)) if text == "all" => Ok(json!(COUNT_ALL)),
+            (Kind::Count, _) => scalar(node, &Kind::Integer),
+            (Kind::Gpus, Value::Text(text)) if text == "all" => Ok(json!([{"count": COUNT_ALL}])),
+            (Kind::Gpus, value) if !matches!(value, Value::List(_)) => {
+                Err(type_error(node.line, "'all' or a list", value))
+            }
+            (Kind::Objects(_) | Kind::Gpus, _) => list(node, |item| self.object(item, fields)),
             (Kind::Named(_) | Kind::DependsOn, _) => named(node, |item| self.object(item, fields)),
         }
     }

@@ -4,10 +4,10 @@
 //! `schema/compose-spec.json`.
 
 use Kind::{
-    Any, Bool, Bytes, Command, DependsOn, Devices, Duration, Environment, External, FileMode,
-    HealthTest, Hosts, Integer, Labels, Mounts, Named, Networks, Object, Objects, OneOf, Options,
-    Ports, Ratio, Shorthand, Shorthands, Size, Text, TextOrNumber, Texts, TextsOrNumbers,
-    TextsOrOne, Ulimits,
+    Any, Bool, Bytes, Command, Count, DependsOn, Devices, Duration, Environment, External,
+    FileMode, Gpus, HealthTest, Hosts, Integer, Labels, Mounts, Named, Networks, Object, Objects,
+    OneOf, Options, Ports, Ratio, Shorthand, Shorthands, Size, Text, TextOrNumber, Texts,
+    TextsOrNumbers, TextsOrOne, Ulimits,
 };
 
 /// The type of a value, which determines the forms in which it may be written.
@@ -44,6 +44,10 @@ pub(crate) enum Kind {
     Ports,
     Mounts,
     Devices,
+    /// `all`, or a list of requests for devices.
+    Gpus,
+    /// A whole number, or `all`, which becomes -1.
+    Count,
     Networks,
     Ulimits,
     /// `true`, or the older form with a name.
@@ -71,6 +75,7 @@ impl Kind {
             | Shorthands(fields) => fields,
             DependsOn => DEPENDENCY,
             Devices => DEVICE,
+            Gpus => DEVICE_REQUEST,
             Mounts => MOUNT,
             Networks => ATTACHMENT,
             Ports => PORT,
@@ -162,8 +167,7 @@ const INCLUDE: &[Field] = &[
 const RESOURCES: &str = "set limits with deploy.resources";
 const LIMITS_ONLY: &str =
     "only CPUs, memory and processes can be limited; use deploy.resources, and remove the key";
-const NAMESPACES: &str =
-    "tasks have namespaces of their own; remove the key, or start the container with docker run";
+const NAMESPACES: &str = "tasks have namespaces of their own; remove the key, or run the container on Docker Engine itself";
 const ADDRESSES: &str =
     "the cluster assigns addresses; call the service by its name, and remove the key";
 const INTERFACES: &str = "the cluster names and orders a task's interfaces; remove the key";
@@ -272,10 +276,7 @@ pub(crate) const SERVICE: &[Field] = &[
     ignored("memswap_limit", Any, LIMITS_ONLY),
     field("cpu_quota", Integer),
     refused("cpuset", RESOURCES),
-    refused(
-        "gpus",
-        "reserve them with deploy.resources.reservations.generic_resources",
-    ),
+    field("gpus", Gpus),
     refused(
         "models",
         "language models are not run by a cluster: leave them out",
@@ -419,7 +420,19 @@ const RESERVATIONS: &[Field] = &[
         "generic_resources",
         Objects(&[with_zero("discrete_resource_spec", Object(DISCRETE))]),
     ),
-    refused("devices", "reserve devices with generic_resources"),
+    field("devices", Objects(DEVICE_REQUEST)),
+];
+
+const DEVICE_REQUEST: &[Field] = &[
+    field("capabilities", Texts),
+    field("driver", Text),
+    with_zero("count", Count),
+    field("device_ids", TextsOrNumbers),
+    ignored(
+        "options",
+        Any,
+        "CDI devices have no options; remove the key",
+    ),
 ];
 
 const DISCRETE: &[Field] = &[with_zero("kind", Text), with_zero("value", Integer)];

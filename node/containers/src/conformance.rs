@@ -45,6 +45,7 @@ const SLEEP: &str = "sleep 1000 & wait";
 /// Returns a new identity for a driver under test.
 pub fn test_node() -> NodeIdentity {
     NodeIdentity {
+        devices: Default::default(),
         id: NodeId(fresh_id()),
         hostname: "test-node".to_owned(),
         os: "linux".to_owned(),

@@ -35,6 +35,7 @@ use shoal_protocol::{ClusterId, NodeId, TaskId};
 use tokio::io::AsyncRead;
 use tokio::sync::OnceCell;
 
+use crate::cdi;
 use crate::disk_space;
 use crate::driver::standalone::StandaloneContainers;
 use crate::driver::volumes::Volumes;
@@ -278,6 +279,7 @@ impl DockerDriver {
             let kept = image_volumes::mounts(&plan, declared.into_iter().flatten());
             plan.spec.mounts.extend(kept);
         }
+        plan.choose_hostname();
 
         let mut body = create::body(&plan, plan.is_isolated || egress.is_some());
         body.labels
@@ -537,8 +539,19 @@ impl Driver for DockerDriver {
         }
     }
 
-    fn needs_mount_sources(&self) -> bool {
-        true
+    async fn cdi_directories(&self) -> Result<Vec<PathBuf>, DriverError> {
+        let info = self.docker.info().await.map_err(engine_unreachable)?;
+        let directories =
+            Vec::from_iter(info.cdi_spec_dirs.into_iter().flatten().map(PathBuf::from));
+        if directories.is_empty()
+            && !cdi::Registry::read(&cdi::DIRECTORIES.map(PathBuf::from)).is_empty()
+        {
+            tracing::warn!(
+                "this machine has CDI files, but {} does not read them; upgrade it to 28.2 or later, and restart shoald",
+                self.engine
+            );
+        }
+        Ok(directories)
     }
 
     fn has_exited(&self, task: TaskId) -> bool {

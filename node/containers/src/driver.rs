@@ -385,10 +385,9 @@ pub trait Driver: Send + Sync + 'static {
     /// Waits until a started container has exited. Returns immediately if it has already exited.
     async fn wait(&self, task: TaskId) -> Result<Exit, DriverError>;
 
-    /// Returns true if the sources of a container's mounts must remain in place while it runs. An engine mounts them
-    /// again for each `docker cp`.
-    fn needs_mount_sources(&self) -> bool {
-        false
+    /// Returns the directories with the CDI files of the devices that containers can get.
+    async fn cdi_directories(&self) -> Result<Vec<PathBuf>, DriverError> {
+        Ok(Vec::new())
     }
 
     /// Returns true if a started container is known to have exited. Works even while the engine does not respond.

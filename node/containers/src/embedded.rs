@@ -252,7 +252,12 @@ impl Driver for EmbeddedDriver {
         let mut warnings = cgroup::missing_controller_warnings();
         warnings.extend(self.network.egress_problem());
         warnings.extend(self.config.overlay.collision());
+        warnings.extend(crate::cdi::Registry::read(&self.config.cdi_directories).problems);
         warnings
+    }
+
+    async fn cdi_directories(&self) -> Result<Vec<PathBuf>, DriverError> {
+        Ok(self.config.cdi_directories.clone())
     }
 
     async fn close(&self) -> Result<(), DriverError> {

@@ -2,6 +2,7 @@
 //! Both implement [`driver::Driver`].
 
 pub mod api_socket;
+pub mod cdi;
 pub mod clock;
 #[cfg(any(test, feature = "testing"))]
 pub mod conformance;

@@ -22,6 +22,7 @@ use rand::rngs::StdRng;
 use shoal_protocol::lease::LeaseId;
 use shoal_protocol::message::{AppendError, Appended, PeerMessage};
 use shoal_protocol::token::{Role, RoleGrant};
+use shoal_protocol::value::NodeStatus;
 use shoal_protocol::value::Value;
 use shoal_protocol::{Key, NodeId, Now, Time};
 
@@ -31,7 +32,6 @@ use crate::membership::view::{self, Health};
 use crate::state::stale_state::disk_rollback::RollbackDetector;
 use crate::state::stale_state::disk_trust::DiskTrust;
 use crate::state::stale_state::stray_lineages::StrayLineages;
-use crate::task::admission::Capacity;
 use catalog::proposer::Proposer;
 use catalog::requests::Requests;
 use catalog::timed_writes::TimedWrites;
@@ -346,13 +346,11 @@ impl Control {
                     self.topology.mark_links();
                 }
             }
-            Event::Status(status) => {
-                if self.status.set(*status) {
-                    self.tasks
-                        .set_capacity(Capacity::from_status(self.status.get()));
-                    self.publish_status();
-                }
-            }
+            Event::Status(status) => self.set_status(*status),
+            Event::Devices(devices) => self.set_status(NodeStatus {
+                devices,
+                ..self.status.get().clone()
+            }),
             Event::Checked(failure) => {
                 if self.status.fitness.observe(failure) {
                     self.publish_status();
@@ -635,6 +633,13 @@ impl Control {
         self.leadership.mark_candidates();
         self.leadership.mark_voters();
         self.start_sync_sessions(now);
+    }
+
+    fn set_status(&mut self, status: NodeStatus) {
+        if self.status.set(status) {
+            self.tasks.set_resources(self.status.get());
+            self.publish_status();
+        }
     }
 
     /// Writes the status that this node reports of itself.

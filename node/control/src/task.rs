@@ -81,6 +81,23 @@ pub struct ContainerPlan {
     /// port.
     #[serde(default)]
     pub is_isolated: bool,
+    /// The host name that the container gets if it keeps data, which only its image may tell. `None` if it must not get
+    /// one.
+    #[serde(default)]
+    pub stable_hostname: Option<String>,
+    /// The CDI names of the devices that the container gets for the requests of its spec.
+    #[serde(default)]
+    pub cdi_devices: Vec<String>,
+}
+
+impl ContainerPlan {
+    /// Gives the container its stable host name if it keeps data. Its mounts have to include those for its image.
+    pub fn choose_hostname(&mut self) {
+        let keeps_data = self.spec.mounts.iter().any(|mount| mount.data().is_some());
+        if keeps_data && let Some(name) = &self.stable_hostname {
+            self.spec.hostname.clone_from(name);
+        }
+    }
 }
 
 /// A secret or config that a container sees as a file.

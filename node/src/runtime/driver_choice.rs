@@ -153,6 +153,7 @@ impl Drivers<'_> {
             processes: self.config.default_pids_limit,
             write_limit_bytes: self.config.container_write_limit.0,
             reserved_memory_bytes: self.config.reserved_memory.map(|bytes| bytes.0),
+            cdi_directories: self.config.cdi_spec_dirs.clone(),
         };
 
         let storage = self.storage.get().await?;

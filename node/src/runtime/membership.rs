@@ -303,6 +303,7 @@ impl Daemon {
         }
 
         super::https::spawn(&member, &self.event_loop, &self.config);
+        super::devices::watch(member.shells.driver.clone(), member.shells.events.clone());
         super::fitness_checks::spawn(
             &member.shells.driver,
             self.config.data_dir.clone(),
@@ -524,6 +525,7 @@ impl Daemon {
                 .or(driver.reserved_memory_bytes())
                 .unwrap_or(0),
             engine: driver.engine(),
+            devices: super::devices::offered(driver).await?,
             volumes,
             standby: reported.standby,
             volume_checks: reported.volume_checks,

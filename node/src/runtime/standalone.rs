@@ -58,12 +58,7 @@ pub(super) async fn startup_events(
         .map(|found| found.task)
         .collect();
     sent_files::clear(data_dir, &running);
-    // An engine mounts the secrets of a running container again for each `docker cp`, so those have to stay.
-    if driver.needs_mount_sources() {
-        secrets::clear(node, &running);
-    } else {
-        secrets::clear(node, &BTreeSet::new());
-    }
+    secrets::clear(node, &running);
 
     let standalone = match driver.clone().standalone() {
         Some(engine) => engine

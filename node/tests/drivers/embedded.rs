@@ -113,6 +113,7 @@ impl Node {
             processes: 0,
             write_limit_bytes: 0,
             reserved_memory_bytes: None,
+            cdi_directories: Vec::new(),
         }
     }
 
@@ -138,6 +139,8 @@ impl Node {
             context: Default::default(),
             attachments: Vec::new(),
             is_isolated: false,
+            stable_hostname: None,
+            cdi_devices: Vec::new(),
         }
     }
 
@@ -770,6 +773,7 @@ fn without_root_it_names_the_other_driver() {
                 processes: 0,
                 write_limit_bytes: 0,
                 reserved_memory_bytes: None,
+                cdi_directories: Vec::new(),
             };
             EmbeddedDriver::open_with_new_storage(config)
                 .await

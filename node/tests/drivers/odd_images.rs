@@ -81,6 +81,7 @@ impl Drivers {
             processes: 0,
             write_limit_bytes: 0,
             reserved_memory_bytes: None,
+            cdi_directories: Vec::new(),
         };
         Ok(Self {
             engine: DockerDriver::connect(docker).await?,
@@ -159,6 +160,8 @@ impl Drivers {
             context: Default::default(),
             attachments: Vec::new(),
             is_isolated: false,
+            stable_hostname: None,
+            cdi_devices: Vec::new(),
         }
     }
 }

@@ -76,6 +76,9 @@ pub struct Description {
     pub platform: Platform,
     /// All CPUs, memory and generic resources of the node.
     pub resources: Reservations,
+    /// The names of the node's CDI devices. Swarm lacks this field.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub devices: Vec<String>,
     /// The engine that runs the node's containers.
     pub engine: EngineDescription,
     /// The root certificate that the node trusts.

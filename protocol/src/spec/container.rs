@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use super::device::{self, DeviceMapping};
+use super::device_request::{self, DeviceRequest};
 use super::error::{SpecError, invalid, unsupported};
 use super::{ConfigReference, Healthcheck, Maybe, Mount, SecretReference, is_zero};
 use crate::json::Unsupported;
@@ -192,6 +193,9 @@ pub struct ContainerSpec {
     /// Devices of the node that the container may use. Swarm's spec lacks this field.
     #[serde(skip_serializing_if = "is_zero")]
     pub devices: Vec<DeviceMapping>,
+    /// GPUs and other CDI devices that the container needs. Swarm's spec lacks this field.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub device_requests: Vec<DeviceRequest>,
 }
 
 /// The restrictions of a container's privileges.
@@ -365,6 +369,7 @@ pub(super) fn validate(settings: &ContainerSpec) -> Result<(), SpecError> {
         validate_privileges(privileges)?;
     }
     device::validate(&settings.devices)?;
+    device_request::validate(&settings.device_requests)?;
     validate_capabilities(&settings.capability_add)?;
     validate_capabilities(&settings.capability_drop)?;
     validate_ulimits(&settings.ulimits)?;

@@ -81,6 +81,8 @@ pub struct NodeStatus {
     pub reserved_memory_bytes: u64,
     /// True if a service manager restarts the daemon after a crash. False below [`crate::Level::RELEASES`].
     pub is_supervised: bool,
+    /// The names of the node's CDI devices. Empty below [`crate::Level::CDI_DEVICES`].
+    pub devices: BTreeSet<String>,
 }
 
 /// An ingress node's verdict on a new task. Of two that differ, the greater wins.
@@ -179,6 +181,7 @@ impl NodeStatus {
     /// Returns the number of trailing fields that are zero. Each encodes to one byte.
     pub(super) fn trailing_zero_fields(&self) -> usize {
         let unset = [
+            self.devices.is_empty(),
             !self.is_supervised,
             self.reserved_memory_bytes == 0,
             self.nonempty_image_volumes.is_empty(),

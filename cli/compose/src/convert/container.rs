@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use shoal_protocol::spec::container::{Dns, Privileges, Ulimit};
 use shoal_protocol::spec::security::SecurityOption;
 use shoal_protocol::spec::templates::{self, TaskContext};
-use shoal_protocol::spec::{ContainerSpec, DeviceMapping, Healthcheck, Maybe};
+use shoal_protocol::spec::{ContainerSpec, Healthcheck, Maybe};
 
-use super::{Context, mounts, secrets};
+use super::{Context, devices, mounts, secrets};
 use crate::error::Fault;
 use crate::legacy::Legacy;
 use crate::model::{self, Service};
@@ -67,11 +67,8 @@ pub(super) fn convert(
         read_only: service.read_only,
         privileges: Some(privileges(context, key, service)),
         privileged: service.privileged,
-        devices: service
-            .devices
-            .iter()
-            .map(device)
-            .collect::<Result<_, _>>()?,
+        devices: devices::mappings(service)?,
+        device_requests: devices::requests(service)?,
         oom_score_adj: service.oom_score_adj,
         isolation: service.isolation,
         init: service.init,
@@ -164,21 +161,6 @@ fn ulimit((name, limit): (&String, &model::Ulimit)) -> Ulimit {
         soft,
         hard,
     }
-}
-
-fn device(device: &model::Device) -> Result<DeviceMapping, Fault> {
-    let source = &device.source;
-    if !source.starts_with('/') {
-        return Err(Fault::new(format!(
-            "'{source}' is not a path; name the device's file in /dev"
-        ))
-        .within("devices"));
-    }
-    Ok(DeviceMapping {
-        path_on_host: source.clone(),
-        path_in_container: device.target.clone(),
-        cgroup_permissions: device.permissions.clone(),
-    })
 }
 
 /// Normalizes capabilities. One that is added is never dropped. Source: docker/cli, `opts.EffectiveCapAddCapDrop`.

@@ -54,6 +54,16 @@ pub(crate) struct Reservations {
     pub(crate) cpus: Option<String>,
     pub(crate) memory: Option<Size>,
     pub(crate) generic_resources: Vec<GenericResource>,
+    pub(crate) devices: Vec<DeviceRequest>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct DeviceRequest {
+    pub(crate) capabilities: Vec<String>,
+    pub(crate) driver: String,
+    pub(crate) count: Option<i64>,
+    pub(crate) device_ids: Vec<String>,
 }
 
 #[derive(Debug, Default, Deserialize)]

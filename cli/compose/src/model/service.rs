@@ -10,6 +10,7 @@ use shoal_protocol::json;
 use shoal_protocol::spec::mount::Propagation;
 use shoal_protocol::spec::{Isolation, PublishMode, Transport};
 
+use super::deploy::DeviceRequest;
 use super::scalars::{Duration, Size};
 use super::{Deploy, Labels, Unsupported};
 use crate::legacy::Legacy;
@@ -67,6 +68,7 @@ pub(crate) struct Service {
     pub(crate) security_opt: Vec<String>,
     pub(crate) credential_spec: json::Unsupported,
     pub(crate) devices: Vec<Device>,
+    pub(crate) gpus: Vec<DeviceRequest>,
     pub(crate) isolation: Isolation,
     pub(crate) sysctls: Labels,
 

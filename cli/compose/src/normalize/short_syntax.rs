@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
 use serde_json::{Map, Value as Json, json};
+use shoal_protocol::spec::device_request::split_name;
 
 use super::{Normalizer, flatten, list, scalar, type_error};
 use crate::error::Fault;
@@ -67,6 +68,8 @@ impl Normalizer<'_> {
     pub(super) fn device(&self, node: &Node) -> Result<Json, Fault> {
         let mut device = match &node.value {
             Value::Text(text) => match text.splitn(3, ':').collect::<Vec<_>>()[..] {
+                // The CDI name of a part of a GPU has a colon.
+                _ if split_name(text).is_some() => json!({"source": text}),
                 [source, permissions] if !permissions.starts_with('/') => {
                     json!({"source": source, "permissions": permissions})
                 }

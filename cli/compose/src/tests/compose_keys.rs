@@ -62,6 +62,31 @@ fn keys_of_compose_reach_the_spec_without_a_warning() {
             json!([{"PathOnHost": "/dev/a", "PathInContainer": "/dev/a", "CgroupPermissions": "r"}]),
         ),
         (
+            "gpus: all",
+            "/ContainerSpec/DeviceRequests",
+            json!([{"Count": -1}]),
+        ),
+        (
+            "gpus: [{driver: nvidia, device_ids: [0, '1,2']}, {count: 0}]",
+            "/ContainerSpec/DeviceRequests",
+            json!([{"Driver": "nvidia", "DeviceIDs": ["0", "1", "2"]}]),
+        ),
+        (
+            "deploy: {resources: {reservations: {devices: [{driver: nvidia, count: 2, capabilities: [gpu]}, {count: all, capabilities: [utility]}]}}}",
+            "/ContainerSpec/DeviceRequests",
+            json!([{"Driver": "nvidia", "Count": 2}, {"Count": -1}]),
+        ),
+        (
+            "deploy: {resources: {reservations: {devices: [{driver: cdi, device_ids: [a.b/c=d], capabilities: [gpu]}]}}}",
+            "/ContainerSpec/DeviceRequests",
+            json!([{"DeviceIDs": ["a.b/c=d"]}]),
+        ),
+        (
+            "devices: ['nvidia.com/gpu=0:1', /dev/a]",
+            "/ContainerSpec/DeviceRequests",
+            json!([{"DeviceIDs": ["nvidia.com/gpu=0:1"]}]),
+        ),
+        (
             "tmpfs: /t:exec,uid=7,size=5%",
             "/ContainerSpec/Mounts",
             tmpfs(

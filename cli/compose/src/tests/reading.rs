@@ -154,10 +154,10 @@ fn files_documents_and_extends_merge_alike() {
 fn services_that_are_not_deployed_do_not_count() {
     let text = web(
         "extends: {file: lib.yml, service: plain}\ndepends_on: {off: {required: false}}",
-    ) + "  off: {profiles: [dev], gpus: all, pid: host, env_file: no, secrets: [s], networks: [n]}\nsecrets: {s: {file: no}}";
+    ) + "  off: {profiles: [dev], cpuset: a, pid: host, env_file: no, secrets: [s], networks: [n]}\nsecrets: {s: {file: no}}";
     let case = Case::of(&[&text]).with(
         "/srv/app/lib.yml",
-        "services: {plain: {}, other: {gpus: all, typo: 1}}",
+        "services: {plain: {}, other: {cpuset: a, typo: 1}}",
     );
     let inactive = case.stack().unwrap().0.inactive;
     assert_eq!(

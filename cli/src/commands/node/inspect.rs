@@ -178,6 +178,13 @@ fn write_machine(text: &mut String, node: &Node) -> std::fmt::Result {
             generic(&resources.generic_resources)
         )?;
     }
+
+    if !node.description.devices.is_empty() {
+        writeln!(text, "Devices:")?;
+    }
+    for device in &node.description.devices {
+        writeln!(text, " {device}")?;
+    }
     Ok(())
 }
 

@@ -311,11 +311,14 @@ fn settings(text: &mut String, settings: &ContainerSpec) -> std::fmt::Result {
         writeln!(text, " Privileged:\ttrue")?;
     }
 
-    if !settings.devices.is_empty() {
+    if !settings.devices.is_empty() || !settings.device_requests.is_empty() {
         writeln!(text, "Devices:")?;
     }
     for device in &settings.devices {
         writeln!(text, " {device}")?;
+    }
+    for request in &settings.device_requests {
+        writeln!(text, " {request}")?;
     }
 
     let add = &settings.capability_add;

@@ -42,6 +42,7 @@ pub(crate) fn node(view: &NodeView, tls: &TlsInfo) -> Node {
                 memory_bytes: status.memory_bytes,
                 generic_resources: status.generic.list(),
             },
+            devices: status.devices.into_iter().collect(),
             engine: EngineDescription {
                 engine_version: status.version,
                 labels: status.engine_labels,

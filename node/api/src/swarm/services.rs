@@ -350,6 +350,10 @@ impl Api {
             let level = self.backend.snapshot(SnapshotQuery::default()).await?.level;
             level.require(Level::EXTENDED_SETTINGS, setting)?;
         }
+        if !spec.task_template.container_spec.device_requests.is_empty() {
+            let level = self.backend.snapshot(SnapshotQuery::default()).await?.level;
+            level.require(Level::CDI_DEVICES, "a GPU or another CDI device")?;
+        }
 
         self.check_routes(&spec, before).await?;
         self.with_network_ids(spec.checked()?).await

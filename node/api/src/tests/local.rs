@@ -92,6 +92,8 @@ fn container(number: u32, state: ContainerState, created: WallTime, sizes: bool)
                 is_internal: false,
             }],
             is_isolated: false,
+            stable_hostname: None,
+            cdi_devices: Vec::new(),
         },
         standalone: None,
         image_id: "sha256:6d".to_owned(),

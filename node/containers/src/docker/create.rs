@@ -4,9 +4,10 @@
 use std::collections::HashMap;
 
 use bollard::models::{
-    ContainerCreateBody, DeviceMapping, HealthConfig, HostConfig, HostConfigLogConfig, Mount,
-    MountBindOptions, MountBindOptionsPropagationEnum, MountTmpfsOptions, MountType,
-    MountVolumeOptions, MountVolumeOptionsDriverConfig, PortBinding, ResourcesUlimits,
+    ContainerCreateBody, DeviceMapping, DeviceRequest, HealthConfig, HostConfig,
+    HostConfigLogConfig, Mount, MountBindOptions, MountBindOptionsPropagationEnum,
+    MountTmpfsOptions, MountType, MountVolumeOptions, MountVolumeOptionsDriverConfig, PortBinding,
+    ResourcesUlimits,
 };
 use shoal_control::task::ContainerPlan;
 use shoal_network::resolv_conf::ResolvConf;
@@ -124,6 +125,7 @@ fn host_config(
         privileged: Some(settings.privileged),
         devices: (!settings.devices.is_empty())
             .then(|| settings.devices.iter().map(device).collect()),
+        device_requests: cdi_request(plan).map(|request| vec![request]),
         network_mode: Some(plan.network.name().to_owned()),
         security_opt: non_empty_list(&security_options(&plan.spec)),
         log_config: Some(log_config(plan.log_driver.as_ref())),
@@ -235,6 +237,14 @@ fn extra_hosts(entry: &str) -> Vec<String> {
     let mut words = entry.split_whitespace();
     let address = words.next().unwrap_or_default();
     words.map(|name| format!("{name}:{address}")).collect()
+}
+
+fn cdi_request(plan: &ContainerPlan) -> Option<DeviceRequest> {
+    Some(DeviceRequest {
+        driver: Some("cdi".to_owned()),
+        device_ids: Some(non_empty_list(&plan.cdi_devices)?),
+        ..DeviceRequest::default()
+    })
 }
 
 fn device(device: &spec::DeviceMapping) -> DeviceMapping {

@@ -19,6 +19,12 @@ impl DockerDriver {
     ) -> Result<(), DriverError> {
         let id = self.container(task).await?;
         let inspected = self.inspect(task, &id).await?;
+        // The program may be one that a device brings along, as `nvidia-smi` is.
+        let requests = inspected.host_config.and_then(|host| host.device_requests);
+        if requests.is_some_and(|requests| !requests.is_empty()) {
+            return Ok(());
+        }
+
         let config = inspected.config.unwrap_or_default();
         let Some(program) = inspected.path.filter(|path| !path.is_empty()) else {
             return Ok(());

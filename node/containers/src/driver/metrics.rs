@@ -226,8 +226,8 @@ impl Driver for InstrumentedDriver {
         self.driver.publishes_host_ports()
     }
 
-    fn needs_mount_sources(&self) -> bool {
-        self.driver.needs_mount_sources()
+    async fn cdi_directories(&self) -> Result<Vec<PathBuf>, DriverError> {
+        self.driver.cdi_directories().await
     }
 
     fn has_exited(&self, task: TaskId) -> bool {

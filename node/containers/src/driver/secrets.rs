@@ -1,8 +1,8 @@
 //! Provides the secrets and configs of tasks as in-memory files, which drivers mount into containers.
 //!
-//! A task's files live in their own directory in a tmpfs from before its container is created until it has started.
-//! They can then be removed: the container's mounts keep the content, which disappears with the container. With Docker
-//! Engine they stay until the container has exited. Nothing is ever written to disk. Each daemon process uses a new
+//! A task's files live in their own directory in a tmpfs from before its container is created until it has exited. The
+//! mounts alone would keep the content, but programs such as cron ignore a file without a link.
+//! Nothing is ever written to disk. Each daemon process uses a new
 //! directory name, so that other users, who can also write to the tmpfs, cannot create the directory first.
 //!
 //! Secrets that are parts of an archive are not mounted, but passed to [`super::sent_files`].
@@ -223,14 +223,10 @@ impl TaskFiles {
 
     /// Removes the files of a task, including those that an earlier daemon created.
     pub fn remove(&self, task: TaskId) {
-        self.remove_from_memory(task);
         if let Some(sent) = &self.sent {
             sent.remove(task);
         }
-    }
 
-    /// Removes only the secrets and configs of a task, which may keep running.
-    pub fn remove_from_memory(&self, task: TaskId) {
         let mut path = self.directory.lock();
         for directory in directories(&self.node.to_string()) {
             discard(&directory.join(task.to_string()));

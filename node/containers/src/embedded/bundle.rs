@@ -30,6 +30,7 @@ use super::cgroup::CgroupLimits;
 use super::prepare::settings::LogLimits;
 use super::process;
 use super::volumes::VolumeDir;
+use crate::cdi;
 use crate::clock::wall_now;
 use crate::driver::ExecFailure;
 use crate::driver::container_manager::StandaloneRecord;
@@ -98,6 +99,9 @@ pub struct Bundle {
     /// Limit on its processes if its service sets none; 0 means no limit.
     #[serde(default)]
     pub processes: u64,
+    /// What its CDI devices need. Their variables and groups are in its plan.
+    #[serde(default, skip_serializing_if = "cdi::Edits::is_empty")]
+    pub cdi: cdi::Edits,
     /// `None` for the container of a task.
     #[serde(rename = "standing", default, skip_serializing_if = "Option::is_none")]
     pub standalone: Option<StandaloneRecord>,
@@ -533,6 +537,7 @@ mod tests {
                 cgroup: "shoal/n/t".to_owned(),
                 profile: Some("guard".to_owned()),
                 processes: 70,
+                cdi: cdi::Edits::default(),
                 standalone: None,
             }
         }

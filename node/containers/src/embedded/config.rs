@@ -36,6 +36,8 @@ pub struct EmbeddedConfig {
     pub write_limit_bytes: u64,
     /// Memory that no container may use; `None` for a default that depends on the machine.
     pub reserved_memory_bytes: Option<u64>,
+    /// The directories with CDI files.
+    pub cdi_directories: Vec<PathBuf>,
 }
 
 impl EmbeddedConfig {

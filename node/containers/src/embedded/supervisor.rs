@@ -51,6 +51,7 @@ pub mod error;
 pub mod exec;
 mod executor;
 mod health;
+mod hooks;
 pub mod host_check;
 mod init;
 pub mod network;
@@ -120,7 +121,7 @@ fn supervise(directory: &BundleDir) -> Result<(), SuperviseError> {
     let mut termination =
         Termination::new(&bundle).map_err(failed("failed to install the handler for SIGTERM"))?;
 
-    let (pid, streams) = match start(directory, &bundle) {
+    let (container, pid, streams) = match start(directory, &bundle) {
         Ok(started) => started,
         Err(error) => {
             let _ = cgroup::remove(&bundle.cgroup);
@@ -138,7 +139,8 @@ fn supervise(directory: &BundleDir) -> Result<(), SuperviseError> {
 
     record_exit(directory, &bundle, &termination, status)
         .map_err(failed("failed to record the exit status"))?;
-    cgroup::remove(&bundle.cgroup).map_err(failed("failed to remove the cgroup"))
+    cgroup::remove(&bundle.cgroup).map_err(failed("failed to remove the cgroup"))?;
+    hooks::run_poststop(&bundle.cdi.hooks, container.state)
 }
 
 /// Writes `exit.json` with the container's exit code and, if it is known, the reason for the exit.
@@ -210,7 +212,10 @@ fn lock(
 }
 
 /// Creates the container, waits for the driver to connect it, and executes its program.
-fn start(directory: &BundleDir, bundle: &Bundle) -> Result<(Pid, output::Streams), SuperviseError> {
+fn start(
+    directory: &BundleDir,
+    bundle: &Bundle,
+) -> Result<(Container, Pid, output::Streams), SuperviseError> {
     let namespaces = match bundle.plan.network {
         NodeNetwork::Host => UnshareFlags::NEWNS,
         NodeNetwork::Bridge | NodeNetwork::None => UnshareFlags::NEWNS | UnshareFlags::NEWNET,
@@ -235,7 +240,7 @@ fn start(directory: &BundleDir, bundle: &Bundle) -> Result<(Pid, output::Streams
     network::configure(bundle)?;
     record_processes(directory, pid)?;
 
-    let result = execute(&mut container, error_pipe, &program).map(|()| (pid, streams));
+    let result = execute(&mut container, error_pipe, &program).map(|()| (container, pid, streams));
     if let Err(error) = &result {
         // Docker's exit code for a program that cannot be executed.
         let _ = directory.write_exit(126, &error.to_string());
@@ -315,8 +320,11 @@ fn prepare(directory: &BundleDir, bundle: &Bundle) -> Result<Prepared, Supervise
             .splice(0..0, [runtime_spec::INIT, "--"].map(str::to_owned));
     }
 
-    let devices = Devices::find(&bundle.plan.spec)
-        .map_err(|error| SuperviseError::Failed(error.to_string()))?;
+    let not_found = |error: io::Error| SuperviseError::Failed(error.to_string());
+    let mut devices = Devices::find(&bundle.plan.spec).map_err(not_found)?;
+    devices
+        .add_described(&bundle.cdi.device_nodes)
+        .map_err(not_found)?;
     let spec = runtime_spec::build(
         &bundle,
         &directory.0,
@@ -426,7 +434,7 @@ fn create(directory: &BundleDir, prepared: Prepared) -> Result<Created, Supervis
     let membership = cgroup::TemporaryMembership::join(&bundle.cgroup)
         .map_err(failed("failed to enter the container's cgroup"))?;
     let container = build_container(&runtime, executor, container_ends.streams)
-        .map_err(|error| SuperviseError::Failed(error_chain(&error)))?;
+        .map_err(|error| hooks::explain(&bundle.cdi.hooks, error_chain(&error)))?;
     drop(membership);
 
     filter_devices(&bundle, &prepared.devices)?;

@@ -127,6 +127,8 @@ pub enum Event {
     },
     /// The status that this node reports of itself has changed.
     Status(Box<NodeStatus>),
+    /// The CDI devices of this node have changed.
+    Devices(BTreeSet<String>),
     /// A check of this node's disks and container runtime has finished or timed out; `None` if it passed. One is due
     /// every [`crate::membership::fitness::CHECK_INTERVAL`].
     Checked(Option<Unfitness>),

@@ -297,7 +297,7 @@ pub fn desired_tasks(spec: &ServiceSpec, cluster: &Cluster) -> u64 {
         ModeKind::Global | ModeKind::GlobalJob => {
             let request = Request::new(ServiceId(0), &spec.task_template, &[]);
             let eligible = cluster.nodes.iter().filter(|(id, node)| {
-                !node.failed && !node.is_drained() && request.matches_node(**id, node)
+                !node.failed && !node.is_drained() && request.covers(**id, node)
             });
             eligible.count() as u64
         }

@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use shoal_protocol::spec::data_class::{DataClass, Observed};
+use shoal_protocol::spec::device_request::{self, DeviceRequest};
 use shoal_protocol::spec::{
     Availability, Constraint, GenericResources, LogDriver, Mount, NodeSpec, Platform, PortConfig,
     PublishedPort, Reservations, SpreadKey, TaskTemplate, generic,
@@ -87,6 +88,8 @@ pub struct Node {
     pub memory_bytes: u64,
     /// Generic resources that the node offers.
     pub generic: GenericResources,
+    /// The CDI devices that the node offers.
+    pub devices: BTreeSet<String>,
     /// True if a Docker Engine runs the node's containers; only an engine has all drivers of logs and volumes.
     pub has_engine: bool,
     /// True if the node's containers can have terminals.
@@ -123,6 +126,7 @@ impl Node {
             nano_cpus: status.nano_cpus,
             memory_bytes: status.allocatable_memory_bytes(),
             generic: status.generic.clone(),
+            devices: status.devices.clone(),
             has_engine: status.has_engine(),
             has_terminals: status.has_engine()
                 || Level::from_version(&status.version) >= Some(Level::TERMINALS),
@@ -177,6 +181,7 @@ impl Default for Node {
             nano_cpus: 0,
             memory_bytes: 0,
             generic: GenericResources::default(),
+            devices: BTreeSet::new(),
             has_engine: true,
             has_terminals: true,
             has_journald: true,
@@ -406,6 +411,8 @@ pub struct Request<'a> {
     /// Number of the service's tasks that are about to leave each node, because an update replaces them or they have to
     /// move. They still take up resources, but are ignored when the others are spread.
     pub leaving: BTreeMap<NodeId, u64>,
+    /// The CDI devices that the task needs.
+    pub devices: &'a [DeviceRequest],
     /// True if the task needs a feature that only Docker Engine has.
     pub needs_engine: bool,
     /// True if the task has a terminal.
@@ -441,6 +448,7 @@ impl<'a> Request<'a> {
             spread: template.placement.spread(),
             staying: BTreeMap::new(),
             leaving: BTreeMap::new(),
+            devices: &template.container_spec.device_requests,
             needs_engine: needs_engine(template),
             needs_terminal: template.container_spec.tty,
             needs_journald: template.logs_to_journal(),
@@ -459,6 +467,17 @@ impl<'a> Request<'a> {
     /// availability and load.
     pub fn matches_node(&self, id: NodeId, node: &Node) -> bool {
         filter::placement_refusal(self, id, node).is_none()
+    }
+
+    /// Returns whether the node offers the task's devices. That is not part of [`Self::matches_node`]: a node may report
+    /// them late after a boot, and a service must not leave its data for that.
+    pub fn finds_devices(&self, node: &Node) -> bool {
+        device_request::resolve(self.devices, &node.devices, &GenericResources::default()).is_ok()
+    }
+
+    /// Returns whether a global service has a task on the node.
+    pub fn covers(&self, id: NodeId, node: &Node) -> bool {
+        self.matches_node(id, node) && self.finds_devices(node)
     }
 
     /// Returns the node's values of the labels over which the tasks are spread, outermost first.

@@ -158,9 +158,10 @@ impl Agent {
         self.advance_all(now);
     }
 
-    /// Replaces the capacity that the node offers to tasks.
-    pub fn set_capacity(&mut self, capacity: Capacity) {
+    /// Replaces the capacity and the devices that the node offers to tasks.
+    pub fn set_resources(&mut self, capacity: Capacity, devices: BTreeSet<String>) {
         self.node.capacity = capacity;
+        self.node.devices = devices;
     }
 
     /// Records the containers that the driver listed. The first call, after the start, enables the agent; later calls

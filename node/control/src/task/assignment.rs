@@ -27,6 +27,8 @@ pub struct NodeIdentity {
     pub cluster: ClusterId,
     /// Resources that the node offers to tasks.
     pub capacity: Capacity,
+    /// The CDI devices that the node offers.
+    pub devices: BTreeSet<String>,
 }
 
 impl NodeIdentity {
@@ -36,6 +38,7 @@ impl NodeIdentity {
             hostname,
             os,
             architecture,
+            devices,
             ..
         } = status.clone();
         Self {
@@ -45,6 +48,7 @@ impl NodeIdentity {
             architecture,
             cluster,
             capacity: Capacity::from_status(status),
+            devices,
         }
     }
 }
@@ -62,6 +66,8 @@ pub struct ServiceAnnotations {
     pub expected_ports: super::readiness::ExpectedPorts,
     /// The storage that several tasks of the service may write to concurrently.
     pub sharing: Sharing,
+    /// The host name of the task if it keeps data; `None` below [`shoal_protocol::Level::STABLE_HOSTNAMES`].
+    pub stable_hostname: Option<String>,
 }
 
 /// A task that a slot places on this node.

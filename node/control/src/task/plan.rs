@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
+use shoal_protocol::spec::device_request::{self, MissingDevice};
 use shoal_protocol::spec::templates::{self, TaskContext};
 use shoal_protocol::spec::{
-    ContainerSpec, FileReference, Limits, Mount, PortConfig, PublishMode, STOP_GRACE_NANOS_DEFAULT,
-    SpecError, TaskTemplate, Transport, validate,
+    ContainerSpec, FileReference, Limits, Mount, NodeNetwork, PortConfig, PublishMode,
+    STOP_GRACE_NANOS_DEFAULT, SpecError, TaskTemplate, Transport, validate,
 };
 use shoal_protocol::{Kind, ObjectId, TaskId};
 
@@ -50,6 +51,9 @@ pub enum PlanError {
         /// What it refers to.
         kind: Kind,
     },
+    /// The node no longer has a device that the task asks for.
+    #[error(transparent)]
+    Device(#[from] MissingDevice),
     /// The assignment has no template.
     #[error("failed to read the task's template")]
     NoTemplate,
@@ -146,6 +150,15 @@ pub fn container_plan(
         node: node.id,
         name,
         stop_grace: stop_grace(template),
+        stable_hostname: service
+            .stable_hostname
+            .clone()
+            .filter(|_| may_be_named_by_slot(template)),
+        cdi_devices: device_request::resolve(
+            &spec.device_requests,
+            &node.devices,
+            &wanted.generic,
+        )?,
         // Invalid references were already refused by [`read`].
         files: spec
             .files()
@@ -172,6 +185,15 @@ pub fn container_plan(
             && wanted.ports.is_empty(),
         attachments,
     })
+}
+
+/// Returns false if a task has a host name of its own or its machine's, or may look its container up by that name.
+fn may_be_named_by_slot(template: &TaskTemplate) -> bool {
+    let container = &template.container_spec;
+    let mut sources = container.mounts.iter().map(|mount| &mount.source);
+    let mounts_api =
+        sources.any(|source| source.ends_with("/docker.sock") || source.ends_with("/shoal.sock"));
+    container.hostname.is_empty() && template.node_network() != NodeNetwork::Host && !mounts_api
 }
 
 /// Returns the environment variables that identify a task, its service and its node.

@@ -155,6 +155,9 @@ fn check_level(spec: &ServiceSpec, cluster: &Cluster) -> Result<(), LevelTooLow>
     if let Some(setting) = container.extended_setting() {
         level.require(Level::EXTENDED_SETTINGS, setting)?;
     }
+    if !container.device_requests.is_empty() {
+        level.require(Level::CDI_DEVICES, "a GPU or another CDI device")?;
+    }
 
     let needs_own_journald = spec.task_template.logs_to_journal()
         && spec.tasks_at_once() != Some(0)

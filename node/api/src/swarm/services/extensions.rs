@@ -1,4 +1,4 @@
-//! Keeps `Privileged` and `Devices` across updates by clients that do not know these extensions of Swarm's spec.
+//! Keeps `Privileged`, `Devices` and `DeviceRequests` across updates by clients that do not know these extensions of Swarm's spec.
 //!
 //! Such a client drops unknown fields when it reads a spec, so `docker service scale` would replace all tasks by ones
 //! without their devices.
@@ -20,20 +20,26 @@ pub(super) fn keep_omitted(
     let version = headers
         .get(USER_AGENT)
         .and_then(|agent| agent.to_str().ok()?.strip_prefix("shoal/"));
-    if version.and_then(Level::from_version) >= Some(Level::EXTENDED_SETTINGS) {
-        return None;
-    }
+    let level = version.and_then(Level::from_version);
+    let is_dropped =
+        |field: &str, since: Level| level < Some(since) && container_field(body, field).is_none();
 
     let container = &mut spec.task_template.container_spec;
     let current = &current.task_template.container_spec;
     let mut kept = Vec::new();
-    if current.privileged && container_field(body, "Privileged").is_none() {
+    if current.privileged && is_dropped("Privileged", Level::EXTENDED_SETTINGS) {
         container.privileged = true;
         kept.push("stays privileged");
     }
-    if !current.devices.is_empty() && container_field(body, "Devices").is_none() {
+    if !current.devices.is_empty() && is_dropped("Devices", Level::EXTENDED_SETTINGS) {
         container.devices.clone_from(&current.devices);
         kept.push("keeps its devices");
+    }
+    if !current.device_requests.is_empty() && is_dropped("DeviceRequests", Level::CDI_DEVICES) {
+        container
+            .device_requests
+            .clone_from(&current.device_requests);
+        kept.push("keeps its CDI devices");
     }
 
     if kept.is_empty() {
@@ -57,6 +63,26 @@ fn container_field(body: &str, name: &str) -> Option<Value> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_client_before_0_7_keeps_the_gpus_of_a_service() {
+        let json = r#"{"TaskTemplate":{"ContainerSpec":{"DeviceRequests":[{"Count":1}]}}}"#;
+        let current = ServiceSpec::read(json).unwrap();
+        for (agent, want) in [
+            ("Docker-Client/28.2.2", 1),
+            ("shoal/0.6.0", 1),
+            ("shoal/0.7.0", 0),
+        ] {
+            let headers = HeaderMap::from_iter([(USER_AGENT, agent.parse().unwrap())]);
+            let mut spec = ServiceSpec::default();
+            keep_omitted(&mut spec, &current, &headers, "{}");
+            assert_eq!(
+                spec.task_template.container_spec.device_requests.len(),
+                want,
+                "{agent}"
+            );
+        }
+    }
 
     #[test]
     fn only_a_client_that_knows_an_extension_removes_it() {

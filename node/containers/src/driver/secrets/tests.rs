@@ -13,6 +13,7 @@ fn node() -> NodeIdentity {
     let number =
         u128::from(std::process::id()) << 32 | u128::from(COUNT.fetch_add(1, Ordering::Relaxed));
     NodeIdentity {
+        devices: Default::default(),
         id: NodeId(number | 1 << 100),
         hostname: "n1".to_owned(),
         os: "linux".to_owned(),

@@ -1,4 +1,5 @@
-//! Combines the plan of a container with the defaults of its image. Pure, except for the container's identifier.
+//! Combines the plan of a container with the defaults of its image. Pure, except for the container's identifier, and
+//! the files that describe its devices.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -13,6 +14,7 @@ use shoal_protocol::spec::{Healthcheck, NodeNetwork};
 use shoal_protocol::subnet::Subnet;
 
 use super::settings;
+use crate::cdi;
 use crate::clock::wall_now;
 use crate::driver::DriverError;
 use crate::driver::image_volumes;
@@ -39,11 +41,23 @@ pub fn resolve(
     check_platform(plan, image)?;
     let defaults = image.config.config.clone().unwrap_or_default();
 
-    let args = arguments(plan, defaults.entrypoint, defaults.cmd);
+    let mut plan = plan.clone();
+    let declared = defaults.volumes.unwrap_or_default().into_keys();
+    let image_volumes = image_volumes::mounts(&plan, declared);
+    plan.spec.mounts.extend(image_volumes);
+    plan.choose_hostname();
+
+    let mut cdi = cdi::edits_for(&plan.cdi_devices, &config.cdi_directories)
+        .map_err(|error| DriverError::Refused(error.to_string()))?;
+    plan.spec.env.append(&mut cdi.env);
+    let groups = cdi.additional_gids.drain(..).filter(|gid| *gid != 0);
+    plan.spec.groups.extend(groups.map(|gid| gid.to_string()));
+
+    let args = arguments(&plan, defaults.entrypoint, defaults.cmd);
     if args.is_empty() {
         return Err(DriverError::Invalid("no command specified".to_owned()));
     }
-    let hostname = first_non_empty(&plan.spec.hostname, None, &default_hostname(plan, config));
+    let hostname = first_non_empty(&plan.spec.hostname, None, &default_hostname(&plan, config));
     if hostname.len() > HOSTNAME_BYTES_MAX {
         return Err(DriverError::Invalid(format!(
             "host name '{hostname}' exceeds {HOSTNAME_BYTES_MAX} bytes"
@@ -56,7 +70,7 @@ pub fn resolve(
         image_env.insert(0, "TERM=xterm".to_owned());
     }
     let env = environment(&hostname, &image_env, &plan.spec.env);
-    let health = health_policy(plan, defaults.healthcheck)?;
+    let health = health_policy(&plan, defaults.healthcheck)?;
 
     let check_command = health.iter().flat_map(|policy| &policy.command);
     let has_nul = args
@@ -71,11 +85,6 @@ pub fn resolve(
                 .to_owned(),
         ));
     }
-
-    let mut plan = plan.clone();
-    let declared = defaults.volumes.unwrap_or_default().into_keys();
-    let image_volumes = image_volumes::mounts(&plan, declared);
-    plan.spec.mounts.extend(image_volumes);
 
     let bundle_dir = config
         .data_dir
@@ -104,6 +113,7 @@ pub fn resolve(
         cgroup: format!("{}/{}", node_group(config.node), plan.task),
         profile: None,
         processes: 0,
+        cdi,
         standalone: None,
         plan,
     };

@@ -128,6 +128,8 @@ impl EmbeddedDriver {
             context: Default::default(),
             attachments,
             is_isolated: false,
+            stable_hostname: None,
+            cdi_devices: Vec::new(),
         };
         let record = StandaloneRecord {
             settings,

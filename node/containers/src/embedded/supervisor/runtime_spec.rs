@@ -18,11 +18,11 @@ use shoal_fs::read_json;
 use shoal_protocol::spec::container::Ulimit;
 
 use super::error::{SuperviseError, failed};
-use super::network;
 use super::network::etc_files::NETWORK_FILES;
 use super::rootfs::User;
 use super::security::capabilities;
 use super::security::devices::{self, Devices};
+use super::{hooks, network};
 use crate::embedded::bundle::{Bundle, BundleDir};
 use crate::embedded::cgroup;
 
@@ -99,14 +99,16 @@ pub fn build(
         .readonly(bundle.plan.spec.read_only)
         .build()?;
 
-    SpecBuilder::default()
+    let mut spec = SpecBuilder::default()
         .version("1.1.0")
         .hostname(&bundle.hostname)
         .root(root)
         .process(process)
         .mounts(mounts(directory, bundle, mounted)?)
         .linux(linux(bundle, mounted, devices, is_cgroup_v2)?)
-        .build()
+        .build()?;
+    spec.set_hooks(hooks::for_runtime(&bundle.cdi.hooks));
+    Ok(spec)
 }
 
 /// Builds the specification of the container's first process.

@@ -88,6 +88,9 @@ impl LocalStatus {
             status.reserved_memory_bytes = 0;
             status.is_supervised = false;
         }
+        if level < Level::CDI_DEVICES {
+            status.devices.clear();
+        }
 
         if level >= Level::FITNESS {
             status.unfitness = self.fitness.unfitness().cloned();

@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::TaskTemplate;
+use shoal_protocol::value::NodeStatus;
 use shoal_protocol::value::SlotTask;
-use shoal_protocol::{Key, NodeId, Now, ObjectId, ServiceId, TaskId, TaskState, Time};
+use shoal_protocol::{Key, Level, NodeId, Now, ObjectId, ServiceId, TaskId, TaskState, Time};
 
 use super::attachments::{Attached, Attachments};
 use crate::core::boot::Boot;
@@ -111,8 +112,9 @@ impl Tasks {
         self.attachments.reserved(id)
     }
 
-    pub(crate) fn set_capacity(&mut self, capacity: Capacity) {
-        self.agent.set_capacity(capacity);
+    pub(crate) fn set_resources(&mut self, status: &NodeStatus) {
+        self.agent
+            .set_resources(Capacity::from_status(status), status.devices.clone());
     }
 
     pub(crate) fn handle_report(&mut self, task: TaskId, report: DriverReport, now: Now) {
@@ -323,6 +325,8 @@ fn annotations(
             routed_ports: routed_ports(service, spec, task, store),
             expected_ports: expected_ports::of_task(store, service, slot, task),
             sharing: spec.sharing(),
+            stable_hostname: (store.level() >= Level::STABLE_HOSTNAMES)
+                .then(|| spec.stable_hostname(slot)),
         });
     }
 

@@ -395,7 +395,7 @@ fn stack(labels: &BTreeMap<String, String>) -> String {
 }
 
 /// Returns the host names of a task's container, which applications advertise to each other. As with Docker, they are
-/// the short ID and the host name in the spec.
+/// the short ID and the host name in the spec. A task that keeps data has the name of its slot.
 fn host_names(
     service: ServiceId,
     spec: &ServiceSpec,
@@ -404,10 +404,14 @@ fn host_names(
     store: &Store,
 ) -> impl Iterator<Item = String> {
     let from_spec = expand_host_name(service, spec, slot, task, store);
-    [Some(task.id.short()), from_spec]
-        .into_iter()
-        .flatten()
-        .filter(|name| !name.is_empty())
+    [
+        Some(task.id.short()),
+        Some(spec.stable_hostname(slot)),
+        from_spec,
+    ]
+    .into_iter()
+    .flatten()
+    .filter(|name| !name.is_empty())
 }
 
 /// Returns the host name in a service's spec with its template expanded for one task; `None` if that fails.

@@ -215,7 +215,7 @@ impl<'a, 'w> Reconciler<'a, 'w> {
         let is_up = node.ready && !node.failed && node.availability == Availability::Active;
         let takes_part = self.mode != ModeKind::GlobalJob || node.joined < self.desired.updated;
         let is_fit = node.unfit.is_none_or(|kind| self.request.tolerates(kind));
-        is_up && is_fit && takes_part && self.request.matches_node(id, node)
+        is_up && is_fit && takes_part && self.request.covers(id, node)
     }
 
     /// Returns whether a node passes all of the scheduler's filters for the service's next task.

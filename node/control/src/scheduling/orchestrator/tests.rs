@@ -513,6 +513,29 @@ fn a_global_service_covers_the_nodes() {
 }
 
 #[test]
+fn tasks_run_where_their_devices_are_and_a_replica_outlasts_a_missing_report() {
+    for (spec, remaining) in [(spec(1, "a", ""), &[2][..]), (GLOBAL.to_owned(), &[])] {
+        let spec = spec.replace(r#""Image""#, r#""DeviceRequests":[{"Count":-1}],"Image""#);
+        let mut world = World::new(3, &spec);
+        let offer = |world: &mut World, devices: &[&str]| {
+            let node = world.cluster.nodes.get_mut(&NodeId(2)).unwrap();
+            node.devices = devices.iter().map(|name| (*name).to_owned()).collect();
+            world.settle();
+        };
+
+        offer(&mut world, &["nvidia.com/gpu=0"]);
+        assert_eq!(world.nodes_used(), [2]);
+        assert_eq!(
+            desired_tasks(&world.desired.as_ref().unwrap().spec, &world.cluster),
+            1
+        );
+
+        offer(&mut world, &[]);
+        assert_eq!(world.nodes_used(), remaining);
+    }
+}
+
+#[test]
 fn a_removed_service_leaves_no_records() {
     let mut world = World::new(3, &spec(3, "a", ""));
     world.settle();

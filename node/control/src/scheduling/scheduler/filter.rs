@@ -27,6 +27,8 @@ pub enum Filter {
     Platform,
     /// The task needs a feature that only Docker Engine has.
     Driver,
+    /// The node lacks a GPU or another CDI device.
+    Devices,
     /// The node has too little unreserved CPU or memory, or too few generic resources.
     Resources,
     /// Another task on the node already has a host-mode port that this task publishes.
@@ -86,6 +88,7 @@ impl fmt::Display for Refusals {
                 }
                 Filter::Platform => write!(f, "unsupported platform on {count} {nodes}")?,
                 Filter::Driver => write!(f, "missing plugin on {count} {nodes}")?,
+                Filter::Devices => write!(f, "missing GPU or CDI device on {count} {nodes}")?,
                 Filter::Resources => write!(f, "insufficient resources on {count} {nodes}")?,
                 Filter::HostPorts => write!(f, "host-mode port already in use on {count} {nodes}")?,
                 Filter::MaxReplicas => {
@@ -129,6 +132,9 @@ pub(super) fn refusal(
         || (request.needs_journald && !node.has_journald);
     if lacks_feature {
         return Some(Filter::Driver);
+    }
+    if !request.finds_devices(node) {
+        return Some(Filter::Devices);
     }
 
     capacity_refusal(request, node, service_tasks)

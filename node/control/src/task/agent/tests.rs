@@ -25,6 +25,7 @@ fn at(secs: u64) -> Now {
 
 fn agent() -> Agent {
     Agent::new(NodeIdentity {
+        devices: BTreeSet::new(),
         id: NodeId(7),
         hostname: "n7".to_owned(),
         os: "linux".to_owned(),
@@ -78,6 +79,7 @@ fn wanted(desired: TaskState) -> Assignment {
             routed_ports: Default::default(),
             expected_ports: Default::default(),
             sharing: Default::default(),
+            stable_hostname: None,
         }),
         attachments: Ok(Vec::new()),
         ports: Vec::new(),
@@ -372,6 +374,7 @@ fn templates_are_filled_in_for_the_node_or_reject_the_task() {
             routed_ports: Default::default(),
             expected_ports: Default::default(),
             sharing: Default::default(),
+            stable_hostname: None,
         });
         Assignment {
             template: Ok(Arc::new(template)),
@@ -445,4 +448,29 @@ fn a_forgotten_task_that_is_wanted_again_is_reported_again() {
     let actions = answer_all_calls(&mut agent, at(2));
     assert!(!actions.contains(&AgentAction::Forget(TaskId(1))));
     assert!(!states(&actions).is_empty());
+}
+
+#[test]
+fn only_a_task_with_data_and_no_other_name_gets_the_host_name_of_its_slot() {
+    let volume = r#"{"Type":"volume","Source":"data","Target":"/data"}"#;
+    let read_only = r#"{"Type":"volume","Source":"data","Target":"/data","ReadOnly":true}"#;
+    let socket = r#"{"Type":"bind","Source":"/var/run/docker.sock","Target":"/s"}"#;
+    for (hostname, mounts, want) in [
+        ("", volume, "web-task-2"),
+        ("own", volume, "own"),
+        ("", read_only, ""),
+        ("", &format!("{volume},{socket}"), ""),
+    ] {
+        let json = format!(
+            r#"{{"ContainerSpec":{{"Image":"a","Hostname":"{hostname}","Mounts":[{mounts}]}}}}"#
+        );
+        let mut wanted = wanted(TaskState::Running);
+        wanted.annotations.as_mut().unwrap().stable_hostname = Some("web-task-2".to_owned());
+        let node = NodeIdentity::new(NodeId(1), ClusterId(1), &Default::default());
+
+        let template = plan::read(&json).unwrap();
+        let mut plan = plan::container_plan(TaskId(1), &wanted, &template, &node).unwrap();
+        plan.choose_hostname();
+        assert_eq!(plan.spec.hostname, want, "{mounts}");
+    }
 }

@@ -19,11 +19,20 @@ use shoal_protocol::spec::Mount;
 use shoal_protocol::spec::mount::{MountKind, Propagation};
 
 use super::{MountPoint, Root, copy_up, fd_path, open_directory_path, tmpfs};
+use crate::cdi;
 use crate::embedded::bundle::{Bundle, BundleDir};
 use crate::embedded::supervisor::error::{SuperviseError, failed};
 use crate::embedded::supervisor::runtime_spec::{self, Mounted};
 use crate::embedded::supervisor::security::devices;
 use crate::embedded::volumes::{Content, VolumeDir};
+
+/// The options of a CDI file's bind mount, each with its attribute for mount_setattr(2).
+const DESCRIBED_ATTRIBUTES: [(&str, u64); 4] = [
+    ("ro", libc::MOUNT_ATTR_RDONLY),
+    ("nosuid", libc::MOUNT_ATTR_NOSUID),
+    ("nodev", libc::MOUNT_ATTR_NODEV),
+    ("noexec", libc::MOUNT_ATTR_NOEXEC),
+];
 
 /// Fills empty volumes and mounts everything that a container asks for, outer targets first.
 pub fn mount_all(
@@ -70,12 +79,75 @@ pub fn mount_all(
         mounted.targets.push(target);
     }
 
+    let mut described = Vec::from_iter(&bundle.cdi.mounts);
+    described.sort_by_key(|mount| mount.container_path.matches('/').count());
+    for mount in described {
+        mount_for_device(directory, mount, root, &mut mounted)?;
+    }
+
     // This comes last, because the targets of mounts below a tmpfs are created in it.
     for tmpfs in read_only {
         set_attributes(&tmpfs, libc::MOUNT_ATTR_RDONLY, 0, 0)
             .map_err(failed("failed to make a tmpfs read-only"))?;
     }
     Ok(mounted)
+}
+
+/// Mounts what a CDI file asks for, such as the libraries and programs of a GPU's driver.
+fn mount_for_device(
+    directory: &BundleDir,
+    described: &cdi::Mount,
+    root: &Root,
+    mounted: &mut Mounted,
+) -> Result<(), SuperviseError> {
+    let mount = Mount {
+        kind: MountKind::Bind,
+        source: described.host_path.clone(),
+        target: described.container_path.clone(),
+        read_only: described.has_option("ro"),
+        ..Mount::default()
+    };
+    if !described.is_bind() {
+        let options = Vec::from_iter(described.options.iter().map(String::as_str));
+        let other = runtime_spec::mount(&mount.target, &described.kind, &mount.source, &options);
+        mounted.deferred.push(
+            other
+                .map_err(io::Error::other)
+                .map_err(mount_failed(&mount))?,
+        );
+        return Ok(());
+    }
+
+    let attributes = DESCRIBED_ATTRIBUTES
+        .iter()
+        .filter(|(option, _)| described.has_option(option))
+        .fold(0, |all, (_, attribute)| all | attribute);
+    let source = Path::new(&mount.source);
+    let tree = clone_tree(
+        source,
+        described.has_option("rbind"),
+        attributes,
+        Propagation::Rprivate,
+    )
+    .map_err(|error| {
+        SuperviseError::Failed(format!(
+            "failed to mount {} for a CDI device: {error}; generate the node's CDI file again",
+            mount.source
+        ))
+    })?;
+
+    let point = root
+        .mount_point(&mount.target, is_directory(&tree))
+        .map_err(mount_failed(&mount))?;
+    let target = real_target(directory, &mount, &point)?;
+    if is_deferred(&target) {
+        let staged = stage(directory, &mount, &tree, &target).map_err(mount_failed(&mount))?;
+        mounted.deferred.push(staged);
+    } else {
+        attach(&tree, &point).map_err(mount_failed(&mount))?;
+    }
+    mounted.targets.push(target);
+    Ok(())
 }
 
 /// Creates the missing volumes among `mounts`, and fills the empty ones.
@@ -133,7 +205,8 @@ pub fn mount_existing(
     bundle: &Bundle,
     root: &Root,
 ) -> Result<bool, SuperviseError> {
-    let mut is_complete = true;
+    // The program may be one that a device brings along, as `nvidia-smi` is.
+    let mut is_complete = bundle.cdi.mounts.is_empty();
     for mount in outer_first(bundle) {
         // The files of this version are merged into the volume only just before the task starts.
         is_complete &= mount.archive().is_none();

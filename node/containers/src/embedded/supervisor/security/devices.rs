@@ -16,6 +16,7 @@ use shoal_protocol::spec::container::{CAPABILITY_ALL, capability};
 use shoal_protocol::spec::device::ALL_PERMISSIONS;
 use shoal_protocol::spec::{ContainerSpec, DeviceMapping};
 
+use crate::cdi;
 use crate::driver::MISSING_DEVICE;
 use crate::embedded::cgroup;
 
@@ -81,6 +82,65 @@ impl Devices {
             rules: if spec.privileged { Vec::new() } else { rules },
         })
     }
+
+    /// Adds the nodes that CDI files describe.
+    pub fn add_described(&mut self, nodes: &[cdi::DeviceNode]) -> io::Result<()> {
+        for described in nodes {
+            let node = complete(described).map_err(|error| {
+                let source = described.host_path.as_ref().unwrap_or(&described.path);
+                io::Error::other(format!(
+                    "failed to find the CDI device {}: {error}",
+                    source.display()
+                ))
+            })?;
+
+            let access = described
+                .permissions
+                .as_deref()
+                .filter(|access| !access.is_empty());
+            let access = access.unwrap_or(ALL_PERMISSIONS);
+            // A container without rules may use all devices.
+            if !self.rules.is_empty() && access != "none" && node.typ() != LinuxDeviceType::P {
+                let (major, minor) = (Some(node.major()), Some(node.minor()));
+                self.rules.push(allow(node.typ(), major, minor, access));
+            }
+            self.nodes.insert(described.path.clone(), node);
+        }
+        Ok(())
+    }
+}
+
+/// Returns the node that a CDI file describes, with the machine's numbers if it has none. As with Docker Engine, it
+/// belongs to root and is open to all users unless the file says otherwise.
+fn complete(described: &cdi::DeviceNode) -> io::Result<LinuxDevice> {
+    let kind = match described.kind.as_deref() {
+        Some("b") => Some(LinuxDeviceType::B),
+        Some("c" | "u") => Some(LinuxDeviceType::C),
+        Some("p") => Some(LinuxDeviceType::P),
+        Some(_) | None => None,
+    };
+
+    let mut device = LinuxDevice::default();
+    if let Some(kind) = kind
+        && (described.major.is_some() || kind == LinuxDeviceType::P)
+    {
+        device.set_path(described.path.clone()).set_typ(kind);
+    } else {
+        let status = fs::metadata(described.host_path.as_ref().unwrap_or(&described.path))?;
+        let found = node(described.path.clone(), &status);
+        (_, device) = found.ok_or_else(|| io::Error::other("not a device node"))?;
+    }
+
+    if let Some(major) = described.major {
+        device
+            .set_major(major)
+            .set_minor(described.minor.unwrap_or(0));
+    }
+    device
+        .set_file_mode(Some(described.file_mode.map_or(0o666, |mode| mode & 0o777)))
+        .set_uid(described.uid)
+        .set_gid(described.gid);
+    Ok(device)
 }
 
 /// Returns true if a container has device nodes other than the default ones, or can create them.
@@ -89,7 +149,10 @@ pub fn are_requested(spec: &ContainerSpec) -> bool {
         .capability_add
         .iter()
         .filter_map(|name| capability(name));
-    spec.privileged || !spec.devices.is_empty() || added.any(|name| CREATES_NODES.contains(&name))
+    spec.privileged
+        || !spec.devices.is_empty()
+        || !spec.device_requests.is_empty()
+        || added.any(|name| CREATES_NODES.contains(&name))
 }
 
 /// Returns true if a container's cgroup decides which devices it can open, so that it may have any node.

@@ -18,7 +18,7 @@ pub(super) fn ensure_per_node(reconciler: &mut Reconciler<'_, '_>) {
             replicas::discard(reconciler, name);
             continue;
         };
-        if node.is_drained() || (node.ready && !reconciler.request.matches_node(id, node)) {
+        if node.is_drained() || (node.ready && !reconciler.request.covers(id, node)) {
             reconciler.with_slot(name, |reconciler, _, slot| {
                 for position in slot::current_positions(slot, 0) {
                     if !reconciler.is_started_migration(&slot.tasks[position]) {

@@ -232,6 +232,7 @@ run_docker-newest() {
 
 part compat "Docker's clients get Swarm's answers, with the docker driver" "$(e2e '^compat::commands.*docker_driver')"
 part compat-embedded 'the same with the embedded driver' "$(e2e '^compat::(commands.*embedded|a_program_sees)')"
+part compose-up 'what programs see under Compose and under shoal, GPUs included' "$(e2e '^compat::(compose_up|gpus)::')"
 part compat-names 'names lead where they lead in Swarm' "$(e2e ^compat::names)"
 part compat-standalone "Compose, and clients' own tests of containers" "$(e2e ^compat::standalone)"
 part clients-embedded "clients' own tests end as with Swarm" "$(e2e ^compat::the_tests_of)"

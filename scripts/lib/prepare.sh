@@ -160,7 +160,10 @@ prepare_compat() {
   need_python_module yaml python3-yaml
   need_compat_clients
   need_compat_suites
+  need_newest_engine
+  need jq jq
   build_image busybox
+  build_image curl curl
 }
 
 prepare_databases() {

@@ -19,6 +19,16 @@ services:
       - ./plugin.jar:/plugin.jar:ro
       - ./key:/key:ro
       - ./probe.sh:/probe.sh:ro
+      - ${MISSING}:/etc/timezone:ro
+    configs: [table]
+
+  # It has an init process and the API, and keeps no data.
+  agent:
+    <<: *box
+    command: sleep 999
+    init: true
+    user: "0:1000"
+    volumes: ["${SOCKET}:/var/run/docker.sock:ro", "./probe.sh:/probe.sh:ro"]
 
   # It listens on its own name, and is healthy only once "setup" has called it.
   db:
@@ -42,3 +52,5 @@ services:
   client: {<<: *box, network_mode: host, command: sleep 999}
 volumes:
   named:
+configs:
+  table: {file: ./table}

@@ -8,7 +8,9 @@ use shoal_tests::lab::bin_dir;
 use crate::scripts::{command, run};
 use crate::seed;
 
+mod compose;
 mod compose_up;
+mod gpus;
 
 fn compare(arguments: &[&str]) -> Result<()> {
     isolate_network()?;

@@ -12,6 +12,7 @@ use crate::scripts::{command, run};
 /// Packages of the machine for stories that need more than a small server has. They share it, since making a disk takes
 /// longer than a boot.
 const WITH_TOOLS: [&str; 2] = ["--with", "openssh-server,rpm,sudo,ufw"];
+const WITH_CLIENTS: [&str; 2] = ["--with", "cron,curl"];
 
 /// Returns the file with this ending that `scripts/package --all` has built.
 fn package(ending: &str) -> Result<PathBuf> {
@@ -55,7 +56,13 @@ fn a_leak_a_hung_daemon_and_a_shutdown_cost_no_site_on_debian_12() -> Result<()>
 #[test]
 #[ignore = "needs root and an emulator"]
 fn a_crashed_daemon_loses_no_visitor_and_no_task_on_debian_12() -> Result<()> {
-    story("crash", &["--with", "curl"], &[package(".deb")?])
+    story("crash", &WITH_CLIENTS, &[package(".deb")?])
+}
+
+#[test]
+#[ignore = "needs root and an emulator"]
+fn cron_runs_a_mounted_table_below_a_confined_init_on_debian_12() -> Result<()> {
+    story("cron", &WITH_CLIENTS, &[package(".deb")?])
 }
 
 #[test]

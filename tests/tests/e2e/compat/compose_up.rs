@@ -1,72 +1,78 @@
 //! One project is brought up with Docker Compose and with shoal on three nodes, and a probe in a container tells what it
-//! sees: at the start, and after an edit, a crash, and down and up. The project and the probe are in `tests/compose/up`.
+//! sees: at the start, and after a crash, a restart of the daemon, a reboot, an edit, and down and up. The project and the
+//! probe are in `tests/compose/up`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::Path;
-use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use rand::Rng;
 use shoal_tests::lab::{Lab, debian_image, repository};
-use shoal_tests::shoal::run;
 use shoal_tests::wait::wait_until;
 
+use super::compose::Compose;
 use crate::services::deploy::laptop::Laptop;
-use crate::{WAIT, check, formed, seeded};
+use crate::{START_WAIT, WAIT, check, formed, seeded};
 
 /// Something that is not as with Compose.
 struct Difference {
-    /// The questions that get other answers.
-    questions: &'static [&'static str],
+    /// The questions that get other answers, each after the stages in which it does.
+    questions: &'static [(&'static [&'static str], &'static str)],
     /// Words of the plan's line. `None` if the difference holds for every file, which the plan does not repeat.
     plan: Option<&'static str>,
     /// The beginning of its row in `docs/compatibility.md`.
     manual: &'static str,
 }
 
-const DIFFERENCES: [Difference; 7] = [
+/// The stages in which the container has been replaced, and those of them that follow the edit.
+const REPLACED: &[&str] = &["crash", "restart", "reboot", "edit", "down"];
+const EDITED_STAGES: &[&str] = &["edit", "down"];
+
+const DIFFERENCES: [Difference; 9] = [
     Difference {
-        questions: &["edit: /app.conf", "crash: /app.conf", "down: /app.conf"],
+        questions: &[(REPLACED, "/app.conf")],
         plan: Some("writes to ./app.conf do not persist"),
         manual: "`./app.conf:/app.conf`",
     },
     Difference {
-        questions: &[
-            "edit: /etc/app/new",
-            "crash: /etc/app/new",
-            "down: /etc/app/new",
-        ],
+        questions: &[(REPLACED, "/etc/app/new")],
         plan: Some("writes to ./conf.d do not persist"),
         manual: "`./app.conf:/app.conf`",
     },
     Difference {
-        questions: &[
-            "edit: /uploads/edited",
-            "crash: /uploads/edited",
-            "down: /uploads/edited",
-        ],
+        questions: &[(EDITED_STAGES, "/uploads/edited")],
         plan: Some("writes to ./uploads persist, but your edits are not sent"),
         manual: "`./uploads:/uploads`",
     },
     Difference {
-        questions: &["down: /unnamed/new"],
+        questions: &[(&["down"], "/unnamed/new")],
         plan: Some("app_web keeps /unnamed in a volume, also after 'stack rm'"),
         manual: "`volumes: [/data]`",
     },
     Difference {
-        questions: &["up: mode of /key", "up: owner of /www"],
+        questions: &[(&["up"], "mode of /key"), (&["up"], "owner of /www")],
         plan: None,
         manual: "`./key:/key:ro`",
     },
     Difference {
-        questions: &["crash: /outside"],
+        questions: &[(&["up"], "/etc/timezone exists")],
+        plan: Some("/timezone is not mounted"),
+        manual: "`/etc/timezone:/etc/timezone:ro`",
+    },
+    Difference {
+        questions: &[(&["crash", "restart", "reboot"], "/outside")],
         plan: None,
         manual: "`restart:`",
     },
     Difference {
-        questions: &["up: db is the address of its container"],
+        questions: &[(EDITED_STAGES, "it has its first host name")],
+        plan: None,
+        manual: "no `hostname:`",
+    },
+    Difference {
+        questions: &[(&["up"], "db is the address of its container")],
         plan: None,
         manual: "a service's name",
     },
@@ -87,82 +93,85 @@ type Answers = BTreeMap<String, String>;
 
 /// A program that runs the project in its directory.
 trait Runner {
+    /// Returns the path by which a service mounts the API.
+    fn socket(&self) -> String;
     /// Brings the project up, and returns what was printed.
     fn up(&self) -> Result<String>;
     fn down(&self) -> Result<()>;
+    fn restart_daemons(&self) -> Result<()>;
+    fn reboot(&self) -> Result<()>;
     fn exec(&self, service: &str, script: &str) -> Result<String>;
 }
 
-impl Runner for Laptop {
+struct Stack<'a> {
+    lab: &'a Lab,
+    laptop: Laptop,
+}
+
+impl Runner for Stack<'_> {
+    fn socket(&self) -> String {
+        "/var/run/docker.sock".to_owned()
+    }
+
     fn up(&self) -> Result<String> {
-        self.stack_within(&["deploy", "-q"], 3 * WAIT)?.success()
+        let output = self.laptop.stack_within(&["deploy", "-q"], 3 * WAIT)?;
+        let warnings = output.stderr.clone();
+        Ok(output.success()? + &warnings)
     }
 
     fn down(&self) -> Result<()> {
-        self.stack(&["rm", "--detach=false", "app"])?
+        self.laptop
+            .stack(&["rm", "--detach=false", "app"])?
             .success()
             .map(drop)
     }
 
-    fn exec(&self, service: &str, script: &str) -> Result<String> {
-        self.shoal
-            .ok(&["exec", &format!("app_{service}"), "sh", "-c", script])
-    }
-}
-
-/// Docker Compose with an engine of its own, which is removed when this is dropped.
-struct Compose {
-    dir: tempfile::TempDir,
-}
-
-impl Compose {
-    fn start(image: &str) -> Result<Self> {
-        let compose = Self {
-            dir: tempfile::Builder::new().prefix("shoal-compose").tempdir()?,
-        };
-        compose.engine("up")?;
-        let mut load = Command::new("docker");
-        load.env("DOCKER_HOST", compose.host())
-            .args(["load", "-i"])
-            .arg(image);
-        run(load, WAIT)?.success()?;
-        Ok(compose)
-    }
-
-    fn host(&self) -> String {
-        format!("unix://{}/engine/docker.sock", self.dir.path().display())
-    }
-
-    fn engine(&self, action: &str) -> Result<String> {
-        let mut command = Command::new(repository().join("scripts/engine"));
-        command.arg(action).arg(self.dir.path().join("engine"));
-        run(command, 2 * WAIT)?.success()
-    }
-
-    fn run(&self, args: &[&str]) -> Result<String> {
-        let mut command =
-            Command::new(repository().join("target/compat-client/usr/bin/docker-compose"));
-        command.env("DOCKER_HOST", self.host());
-        command.current_dir(self.dir.path().join("app")).args(args);
-        run(command, WAIT)?.success()
-    }
-}
-
-impl Drop for Compose {
-    fn drop(&mut self) {
-        if let Err(error) = self.engine("down") {
-            eprintln!("failed to remove the engine: {error:#}");
+    fn restart_daemons(&self) -> Result<()> {
+        for node in self.lab.nodes() {
+            node.stop()?;
+            node.start_and_wait(START_WAIT)?;
+            wait_until("all nodes are ready", WAIT, || self.lab.all_ready())?;
         }
+        Ok(())
+    }
+
+    fn reboot(&self) -> Result<()> {
+        self.lab.cut(&[1, 2])?;
+        self.lab
+            .nodes()
+            .try_for_each(|node| node.crash().map(drop))?;
+        self.lab.heal(&[1, 2])?;
+        self.lab.start_all()
+    }
+
+    fn exec(&self, service: &str, script: &str) -> Result<String> {
+        let service = format!("app_{service}");
+        self.laptop
+            .shoal
+            .ok(&["exec", &service, "sh", "-c", script])
     }
 }
 
 impl Runner for Compose {
+    fn socket(&self) -> String {
+        self.host().replace("unix://", "")
+    }
+
     fn up(&self) -> Result<String> {
         self.run(&["up", "--detach"])
     }
 
     fn down(&self) -> Result<()> {
         self.run(&["down"]).map(drop)
+    }
+
+    /// An engine stops its containers with itself, and starts them again.
+    fn restart_daemons(&self) -> Result<()> {
+        self.restart()
+    }
+
+    fn reboot(&self) -> Result<()> {
+        self.restart()
     }
 
     fn exec(&self, service: &str, script: &str) -> Result<String> {
@@ -178,12 +187,12 @@ fn a_project_runs_as_with_compose_or_the_difference_is_told() -> Result<()> {
 }
 
 fn compare(lab: &Lab) -> Result<()> {
-    let image = lab.load_packages("busybox", &[])?;
+    let image = lab.load_packages("curl", &["curl"])?;
     let laptop = Laptop::new(lab, &image)?;
-    let (own, plan) = observe(&laptop, &laptop.path(""), &image).context("with shoal")?;
-    let compose = Compose::start(&debian_image("busybox", &[])?)?;
-    let project = compose.dir.path().join("app");
-    let (theirs, _) = observe(&compose, &project, &image).context("with Compose")?;
+    let project = laptop.path("");
+    let (own, plan) = observe(&Stack { lab, laptop }, &project, &image).context("with shoal")?;
+    let compose = Compose::start(&debian_image("curl", &["curl"])?, None)?;
+    let (theirs, _) = observe(&compose, &compose.project(), &image).context("with Compose")?;
 
     ensure!(own.keys().eq(theirs.keys()), "{own:#?}\n{theirs:#?}");
     let mut different = BTreeSet::new();
@@ -193,17 +202,21 @@ fn compare(lab: &Lab) -> Result<()> {
             println!("{question} = {answer}");
         } else {
             println!("{question} = {answer}, BUT WITH COMPOSE {other}");
-            different.insert(question.as_str());
+            different.insert(question.clone());
         }
     }
-    let known = DIFFERENCES
+
+    let mut known = BTreeSet::new();
+    for (stages, question) in DIFFERENCES
         .iter()
-        .flat_map(|difference| difference.questions);
-    let known: BTreeSet<&str> = known.copied().collect();
+        .flat_map(|difference| difference.questions)
+    {
+        known.extend(stages.iter().map(|stage| format!("{stage}: {question}")));
+    }
     ensure!(
         different == known,
         "these differ but are not listed, or the reverse: {:?}",
-        different.symmetric_difference(&known)
+        Vec::from_iter(different.symmetric_difference(&known))
     );
 
     let manual = fs::read_to_string(repository().join("docs/compatibility.md"))?;
@@ -221,56 +234,71 @@ fn compare(lab: &Lab) -> Result<()> {
 
 /// Takes a project through all stages. Returns the probe's answers, and the output of the first start.
 fn observe(runner: &impl Runner, project: &Path, image: &str) -> Result<(Answers, String)> {
+    let elsewhere = tempfile::tempdir()?;
+    let missing = elsewhere.path().join("timezone");
+    let variables = format!(
+        "IMAGE={image}\nSOCKET={}\nMISSING={}\n",
+        runner.socket(),
+        missing.display()
+    );
+
     let mut answers = Answers::new();
     let mut probe = |stage: &str, action: &str| -> Result<()> {
-        for line in runner
-            .exec("web", &format!("sh /probe.sh {action}"))?
-            .lines()
-        {
-            let (question, answer) = line.split_once('=').context("a line has no answer")?;
-            answers.insert(format!("{stage}: {question}"), answer.to_owned());
+        wait_until_ready(runner).with_context(|| format!("after '{stage}'"))?;
+        for (service, action) in [("web", action), ("agent", "agent")] {
+            for line in runner
+                .exec(service, &format!("sh /probe.sh {action}"))?
+                .lines()
+            {
+                let (question, answer) = line.split_once('=').context("a line has no answer")?;
+                answers.insert(format!("{stage}: {question}"), answer.to_owned());
+            }
         }
         Ok(())
     };
-    let start = || -> Result<String> {
-        let output = runner.up()?;
-        for (service, url) in [("web", "db:8000/ready"), ("client", "127.0.0.1:7001/hosts")] {
-            wait_until(&format!("{service} gets {url}"), WAIT, || {
-                runner
-                    .exec(service, &format!("timeout 5 wget -q -O - http://{url}"))
-                    .map(|_| true)
-            })?;
-        }
-        Ok(output)
-    };
 
     create(project)?;
-    edit(project, image, 1)?;
-    let plan = start()?;
-    wait_until("web finds the last service", WAIT, || {
-        runner
-            .exec("web", "timeout 5 wget -q -O - http://setup:8000/hosts")
-            .map(|_| true)
-    })?;
+    edit(project, &variables, 1)?;
+    let plan = runner.up()?;
     probe("up", "look")?;
     probe("up", "write")?;
-
-    edit(project, image, 2)?;
-    fs::remove_file(project.join("config/deleted"))?;
-    start()?;
-    probe("edit", "read")?;
 
     let started = || runner.exec("web", "cut -d ' ' -f 22 /proc/1/stat");
     let before = started()?;
     // The container may end before the command has answered.
-    let _ = runner.exec("web", "echo written >/outside; touch /crash");
+    let _ = runner.exec("web", "touch /crash");
     wait_until("web runs again", WAIT, || Ok(started()? != before))?;
     probe("crash", "read")?;
 
+    runner.restart_daemons()?;
+    probe("restart", "read")?;
+    runner.reboot()?;
+    probe("reboot", "read")?;
+
+    edit(project, &variables, 2)?;
+    fs::remove_file(project.join("config/deleted"))?;
+    runner.up()?;
+    probe("edit", "read")?;
+
     runner.down()?;
-    start()?;
+    runner.up()?;
     probe("down", "read")?;
     Ok((answers, plan))
+}
+
+fn wait_until_ready(runner: &impl Runner) -> Result<()> {
+    for (service, url) in [
+        ("web", "db:8000/ready"),
+        ("agent", "setup:8000/hosts"),
+        ("web", "setup:8000/hosts"),
+        ("client", "127.0.0.1:7001/hosts"),
+    ] {
+        let script = format!("timeout 5 wget -q -O - http://{url}");
+        wait_until(&format!("{service} gets {url}"), WAIT, || {
+            runner.exec(service, &script).map(|_| true)
+        })?;
+    }
+    Ok(())
 }
 
 fn create(project: &Path) -> Result<()> {
@@ -285,7 +313,13 @@ fn create(project: &Path) -> Result<()> {
             project.join(name),
         )?;
     }
-    for name in ["config/own", "config/deleted", "app.conf", "state.json"] {
+    for name in [
+        "config/own",
+        "config/deleted",
+        "app.conf",
+        "state.json",
+        "table",
+    ] {
         fs::write(project.join(name), "first")?;
         give_to_user(&project.join(name), 0o644)?;
     }
@@ -296,10 +330,10 @@ fn create(project: &Path) -> Result<()> {
 }
 
 /// Writes a version of the files that are edited, in place as an editor may.
-fn edit(project: &Path, image: &str, version: u32) -> Result<()> {
+fn edit(project: &Path, variables: &str, version: u32) -> Result<()> {
     fs::write(
         project.join(".env"),
-        format!("IMAGE={image}\nVERSION={version}\n"),
+        format!("{variables}VERSION={version}\n"),
     )?;
     for (name, mode) in EDITED {
         let mut content = format!("version {version}\n").into_bytes();

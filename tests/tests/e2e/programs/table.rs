@@ -86,12 +86,12 @@ pub const PROGRAMS: &[Program] = &[
     },
     Program {
         // Its data belong to a node with this name.
-        flags: &["--hostname", "rabbit"],
         question: b"AMQP\0\0\x09\x01",
         data: Some(Data {
             directory: "/var/lib/rabbitmq",
-            write: "rabbitmqctl -q add_vhost kept",
-            read: "rabbitmqctl -q --no-table-headers list_vhosts | grep kept",
+            write: "rabbitmqadmin declare queue name=kept durable=true \
+                    && rabbitmqadmin publish routing_key=kept payload=word properties='{\"delivery_mode\": 2}'",
+            read: "rabbitmqctl -q list_queues name messages_persistent | grep kept.1",
         }),
         ..web("rabbitmq", 5672, b"RabbitMQ")
     },

@@ -8,6 +8,7 @@
 //! [`crate::Level::RELEASES`] on, an archive may be a series of gzipped tar files.
 
 use super::Mount;
+use crate::labels::table::SOURCE;
 
 /// Label of a volume in a mount, and of the secrets, with the name of their archive.
 pub const LABEL: &str = "shoal.stack.files";
@@ -44,5 +45,13 @@ impl Mount {
     pub fn archive(&self) -> Option<&str> {
         let labels = &self.volume_options.as_ref()?.labels;
         labels.get(LABEL).map(String::as_str)
+    }
+
+    /// Returns true for a whole named volume that stands for a directory of a Compose project.
+    pub fn is_project_directory(&self) -> bool {
+        self.is_named_volume()
+            && self.volume_options.as_ref().is_some_and(|options| {
+                options.labels.contains_key(SOURCE.name) && options.subpath.is_empty()
+            })
     }
 }

@@ -35,7 +35,7 @@ mod tests;
 
 use local::{Entry, EntryKind, join};
 use placement::PlacementError;
-use source::{Source, Sources, mount_points, nested, object_name};
+use source::{Content, Source, Sources, mount_points, nested, object_name};
 pub(super) use storage::SOURCE_LABEL;
 use storage::{Edits, MountError, Storage, Volume, creates_source, running_mount};
 
@@ -141,7 +141,8 @@ pub(super) fn read_sources(stack: &Stack, cluster: &Cluster) -> Sources {
     }
 
     for path in &paths {
-        if !sources[path].has_files_to_send() {
+        // An empty archive removes the files that were sent before.
+        if !sources[path].has_files_to_send() && sources[path].content() != Content::Empty {
             continue;
         }
         let packed = archive::pack(&sources[path], &sources).map_err(|error| error.to_string());

@@ -72,6 +72,10 @@ impl SentFiles {
 
         for mount in &mut plan.spec.mounts {
             let Some(name) = mount.archive() else {
+                // The mount may have had files in another version of the spec, as before a rollback.
+                if mount.is_project_directory() && self.volumes.is_some() {
+                    self.change_volume(mount, merge::withdraw).await?;
+                }
                 continue;
             };
             let Some((name, archive)) = archives.get_key_value(name) else {
@@ -81,7 +85,11 @@ impl SentFiles {
                 )));
             };
             if mount.is_named_volume() {
-                self.merge_into_volume(mount, archive.clone()).await?;
+                let archive = archive.clone();
+                self.change_volume(mount, move |directory| {
+                    merge::into_volume(&archive, directory)
+                })
+                .await?;
                 continue;
             }
 
@@ -107,10 +115,11 @@ impl SentFiles {
         discard(&self.copies.join(task.to_string()));
     }
 
-    async fn merge_into_volume(
+    /// Runs `change` for the directory of a mount's volume, which is created if it is missing.
+    async fn change_volume(
         &self,
         mount: &Mount,
-        archive: Arc<Zeroizing<Vec<u8>>>,
+        change: impl FnOnce(&Path) -> io::Result<()> + Send + 'static,
     ) -> Result<(), DriverError> {
         let volumes = self.volumes.as_ref().ok_or_else(|| {
             DriverError::Refused("the driver of this node has no volumes".to_owned())
@@ -124,7 +133,7 @@ impl SentFiles {
         let merging = self.merging.clone();
         unpack(mount, volume.path, move |directory| {
             let _guard = merging.lock();
-            merge::into_volume(&archive, directory)
+            change(directory)
         })
         .await
     }

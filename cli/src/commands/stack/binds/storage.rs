@@ -138,6 +138,10 @@ pub(super) fn choose(
     Ok((chosen, chooser.warnings))
 }
 
+fn has_gained_settings(source: &Source) -> bool {
+    matches!(source.content(), Content::Settings | Content::Mixed) && source.packed().is_some()
+}
+
 /// Returns the sources that the deployed services of a stack get as secrets, by key.
 fn sent_sources<'a>(stack: &Stack, cluster: &'a Cluster) -> BTreeMap<&'a String, Sent> {
     let files = cluster
@@ -492,6 +496,13 @@ impl Chooser<'_> {
         };
 
         match (content, volume.edits) {
+            (Content::Settings | Content::Mixed, Edits::Merged) if self.is_first_send(source) => {
+                self.warnings.push(format!(
+                    "{} now has files, which are sent into volume {}. If a service has written one of the same \
+                     name, yours wins; if they are data from a local run, roll back and move them away",
+                    source.key, volume.name
+                ));
+            }
             (Content::Missing | Content::Empty, _)
             | (Content::Settings | Content::Mixed, Edits::Overlaid | Edits::Merged) => {}
             (Content::Data | Content::Unsendable, Edits::Overlaid | Edits::Merged) => {
@@ -503,6 +514,11 @@ impl Chooser<'_> {
             )),
         }
         Ok(Some(volume))
+    }
+
+    /// Returns true if deployed services mount a source, and have none of its files.
+    fn is_first_send(&self, source: &Source) -> bool {
+        !self.sent.contains_key(&source.key) && !self.predecessors[&*source.path].is_empty()
     }
 
     /// Returns the existing volume of the nearest directory above a source.
@@ -532,7 +548,8 @@ impl Chooser<'_> {
         };
         let edits = match layout {
             // It may have been empty at first, so what it has now decides.
-            Layout::Directory if self.has_gained_settings(source) => Edits::Merged,
+            Layout::Directory if has_gained_settings(source) => Edits::Merged,
+            Layout::Directory | Layout::SentDirectory if self.was_merged(source) => Edits::Merged,
             Layout::Directory | Layout::File => Edits::Never,
             Layout::SentDirectory | Layout::SentFile if self.is_sent_as_archive(source) => {
                 Edits::Merged
@@ -548,8 +565,12 @@ impl Chooser<'_> {
         }
     }
 
-    fn has_gained_settings(&self, source: &Source) -> bool {
-        matches!(source.content(), Content::Settings | Content::Mixed) && source.packed().is_some()
+    /// Returns true if a source has lost its files or gained data, and the deployed services have its earlier archive.
+    fn was_merged(&self, source: &Source) -> bool {
+        matches!(
+            source.content(),
+            Content::Empty | Content::Data | Content::Unsendable
+        ) && self.sent.get(&source.key) == Some(&Sent::AsArchive)
     }
 
     /// Returns true if a source refers to a path on the nodes, as it does in Swarm.

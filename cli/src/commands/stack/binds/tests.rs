@@ -312,6 +312,25 @@ fn a_directory_that_was_empty_at_first_gets_later_settings_but_no_data() {
 }
 
 #[test]
+fn the_first_files_of_a_directory_are_announced_and_its_last_are_removed() {
+    let file = file(&["./config:/config"]);
+    let mut fixture = Fixture::upgraded();
+    fixture.deploy(&file);
+    fixture.write("config/app.conf", "text");
+    let warnings = fixture.plan(&file).unwrap().warnings;
+    assert!(
+        warnings.concat().contains("./config now has files"),
+        "{warnings:?}"
+    );
+    fixture.deploy(&file);
+
+    std::fs::remove_file(fixture.project.path().join("config/app.conf")).unwrap();
+    assert_ne!(fixture.deploy(&file), [""; 0]);
+    assert_eq!(storage(&fixture), "merged");
+    assert_eq!(fixture.deploy(&file), [""; 0]);
+}
+
+#[test]
 fn a_mount_of_the_engines_files_names_what_to_use_without_it() {
     for (mount, want) in [
         (

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 
 use shoal_protocol::Level;
+use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::ServiceSpec;
 use shoal_protocol::spec::data::{DataMount, Storage, Takeover, replaced};
 use shoal_release::conflicts::{self, Deployed, is_stopped, overlap, route_names};
@@ -66,6 +67,7 @@ pub(super) fn order(
     });
     plan.pruned
         .retain(|removal| pruned.iter().any(|left| left.id == removal.id));
+    name_changed_hostnames(plan, cluster);
     PlanError::ensure_none(errors)
 }
 
@@ -190,6 +192,38 @@ pub(super) fn name_abandoned_data(plan: &mut Plan, cluster: &Cluster) {
         }
     }
     plan.warnings.extend(warnings);
+}
+
+/// Warns about a new service that takes over the data of another. Programs such as RabbitMQ find theirs by host name.
+fn name_changed_hostnames(plan: &mut Plan, cluster: &Cluster) {
+    if !cluster.has_level(Level::STABLE_HOSTNAMES) {
+        return;
+    }
+
+    let has_default = |spec: &ServiceSpec| spec.task_template.container_spec.hostname.is_empty();
+    for step in plan
+        .services
+        .iter()
+        .filter(|step| step.action == Action::Create)
+    {
+        let mut stopped = step
+            .handover
+            .stops
+            .iter()
+            .filter_map(|name| cluster.spec(name));
+        let former =
+            stopped.find(|former| overlap(&step.spec, former) || step.renamed_from == former.name);
+        if let Some(former) = former.filter(|former| has_default(former) && has_default(&step.spec))
+        {
+            plan.warnings.push(format!(
+                "{} gets the data of {} under another host name; if the program depends on that, as RabbitMQ does, \
+                 set 'hostname: {}'",
+                step.spec.name,
+                former.name,
+                former.stable_hostname(SlotName::Replica(1))
+            ));
+        }
+    }
 }
 
 /// Lists the storage of a service that no service of the plan mounts. For a renamed service, the daemon does that.

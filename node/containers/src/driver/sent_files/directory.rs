@@ -164,6 +164,27 @@ impl Directory {
         )))
     }
 
+    /// Undoes the last [`Self::set_aside`] of a name, unless there was none or the name is in use.
+    pub(super) fn put_back(&self, name: &str) -> io::Result<()> {
+        let mut newest = None;
+        for number in 1..=SET_ASIDE_MAX {
+            let other = format!("{name}{SET_ASIDE_SUFFIX}.{number}");
+            match self.status(&other) {
+                Ok(Some(_)) => newest = Some(other),
+                // A name that is too long for the suffix was never set aside.
+                Ok(None) | Err(_) => break,
+            }
+        }
+
+        let Some(newest) = newest else {
+            return Ok(());
+        };
+        match renameat_with(&self.0, newest, &self.0, name, RenameFlags::NOREPLACE) {
+            Err(Errno::EXIST | Errno::NOENT) => Ok(()),
+            renamed => Ok(renamed?),
+        }
+    }
+
     /// Flushes all changes in the directory's file system to disk.
     pub(super) fn sync(&self) -> io::Result<()> {
         Ok(syncfs(&self.0)?)

@@ -26,6 +26,9 @@ const RECORD_BYTES_MAX: u64 = 16 << 20;
 const HEADER_BYTES_MAX: u64 = 64 << 20;
 /// The entry of the directory itself.
 const ROOT: &str = ".";
+/// An entry of each record that [`withdraw`] may act on. Versions before 0.7 skip it, as it is no path. They left the
+/// files of an emptied directory in place, and a service may have come to rely on them.
+const WITHDRAWABLE: &str = "/";
 
 /// The entries of an archive by path.
 type Listing = BTreeMap<String, Entry>;
@@ -59,8 +62,8 @@ pub(super) fn into_empty(archive: &[u8], path: &Path) -> io::Result<PathBuf> {
 /// Applies the differences between an archive and the previous one to the directory of a volume.
 pub(super) fn into_volume(archive: &[u8], path: &Path) -> io::Result<()> {
     let root = Directory::open(path)?;
-    let old = read_record(&root)?;
-    let new = list(archive)?;
+    let (old, _) = read_record(&root)?;
+    let mut new = list(archive)?;
     if old == new {
         return Ok(());
     }
@@ -74,10 +77,33 @@ pub(super) fn into_volume(archive: &[u8], path: &Path) -> io::Result<()> {
         mode: 0o644,
         ..root.access()?
     };
+    new.insert(WITHDRAWABLE.to_owned(), Entry::Directory);
     root.write_file(RECORD, &serde_json::to_vec(&new)?[..], access)
 }
 
-fn read_record(root: &Directory) -> io::Result<Listing> {
+/// Returns a volume to its state before any archive: removes the files that were sent, unless a container has changed
+/// them, and puts back those that they had displaced.
+pub(super) fn withdraw(path: &Path) -> io::Result<()> {
+    let root = Directory::open(path)?;
+    let (sent, is_withdrawable) = read_record(&root)?;
+    if !is_withdrawable {
+        return Ok(());
+    }
+
+    tracing::info!(volume = %path.display(), "removing the sent files from a volume, as its mount has none");
+    remove_deleted(&root, &sent, &Listing::new())?;
+    for path in sent.keys().filter(|path| *path != ROOT) {
+        if let Some((parent, name)) = find_parent(&root, path)? {
+            parent.put_back(name)?;
+        }
+    }
+
+    root.sync()?;
+    root.remove_file(RECORD)
+}
+
+/// Returns the entries of the previous archive, and whether the record has [`WITHDRAWABLE`].
+fn read_record(root: &Directory) -> io::Result<(Listing, bool)> {
     let mut record = Vec::new();
     if let Some(file) = root.file(RECORD)? {
         file.take(RECORD_BYTES_MAX).read_to_end(&mut record)?;
@@ -85,8 +111,9 @@ fn read_record(root: &Directory) -> io::Result<Listing> {
 
     // Without a record, every file that differs from the archive's is set aside, so nothing is lost.
     let mut listing: Listing = serde_json::from_slice(&record).unwrap_or_default();
+    let is_withdrawable = listing.contains_key(WITHDRAWABLE);
     listing.retain(|path, _| is_inside(path));
-    Ok(listing)
+    Ok((listing, is_withdrawable))
 }
 
 fn open(archive: &[u8]) -> tar::Archive<impl Read> {

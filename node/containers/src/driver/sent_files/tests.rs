@@ -88,6 +88,34 @@ fn a_merge_applies_the_users_edits_and_loses_nothing_that_a_program_wrote() {
 }
 
 #[test]
+fn a_withdrawal_leaves_what_programs_wrote() {
+    let volume = tempfile::tempdir().unwrap();
+    let root = volume.path();
+    fs::write(root.join("a"), "own").unwrap();
+    merge::into_volume(&archive("./ a=1 b=1 c=1 d/ d/e=1"), root).unwrap();
+    fs::write(root.join("c"), "changed").unwrap();
+
+    merge::withdraw(root).unwrap();
+    assert_eq!(listing(root, root), ["a=own", "c=changed"]);
+    assert!(!root.join(".shoal-sent").exists());
+}
+
+#[test]
+fn files_that_an_earlier_version_sent_are_not_withdrawn() {
+    let volume = tempfile::tempdir().unwrap();
+    let root = volume.path();
+    fs::create_dir(root.join("d")).unwrap();
+    fs::write(
+        root.join(".shoal-sent"),
+        r#"{".":"directory","d":"directory"}"#,
+    )
+    .unwrap();
+
+    merge::withdraw(root).unwrap();
+    assert_eq!(listing(root, root), ["d/"]);
+}
+
+#[test]
 fn an_edited_file_keeps_the_mode_that_a_program_gave_it() {
     let volume = tempfile::tempdir().unwrap();
     let file = volume.path().join("a");

@@ -268,7 +268,7 @@ pub(crate) const SERVICE: &[Field] = &[
     ignored(
         "runtime",
         Any,
-        "tasks have the default runtime of their node; set it there, and remove the key",
+        "tasks have the default runtime of their node; set it there, and remove the key. For GPUs, use 'gpus: all'",
     ),
     ignored("storage_opt", Any, LIMITS_ONLY),
     ignored("uts", Any, NAMESPACES),

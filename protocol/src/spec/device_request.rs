@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::device::DEVICES_MAX;
 use super::error::{SpecError, invalid};
-use super::generic::Amount;
+use super::generic::{Amount, GenericResource, requested_counts};
 use super::{GenericResources, is_zero};
 
 /// The count that asks for all GPUs of a node.
@@ -217,6 +217,29 @@ pub(super) fn validate(requests: &[DeviceRequest]) -> Result<(), SpecError> {
     requests.iter().try_for_each(DeviceRequest::validate)
 }
 
+/// Refuses named GPUs beside a reservation of any GPU. The task would get a GPU that another one may have reserved.
+pub(super) fn validate_reserved(
+    requests: &[DeviceRequest],
+    reserved: &[GenericResource],
+) -> Result<(), SpecError> {
+    let mut kinds = requested_counts(reserved).into_keys();
+    let Some(kind) = kinds.find(|kind| kind.to_ascii_lowercase().contains("gpu")) else {
+        return Ok(());
+    };
+
+    let is_gpu = |id: &&String| split_name(id).is_none_or(|(kind, _)| kind.ends_with("/gpu"));
+    match requests
+        .iter()
+        .flat_map(|request| &request.device_ids)
+        .find(is_gpu)
+    {
+        Some(id) => invalid(format!(
+            "the task names GPU {id}, but its reservation of {kind} may be another; use 'gpus: all' to get what it reserves"
+        )),
+        None => Ok(()),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -246,6 +269,20 @@ mod tests {
         let offered = offered.iter().map(|name| (*name).to_owned()).collect();
         let reserved = GenericResources::parse(reserved.iter().copied()).unwrap();
         Some(resolve(&[request], &offered, &reserved).ok()?.join(" "))
+    }
+
+    #[test]
+    fn a_task_that_reserves_a_gpu_cannot_name_one() {
+        let reserved = [GenericResource::discrete("NVIDIA-GPU", 1)];
+        for (count, ids, is_valid) in [
+            (COUNT_ALL, "", true),
+            (0, "vendor.test/fpga=0", true),
+            (0, "1", false),
+            (0, "nvidia.com/gpu=all", false),
+        ] {
+            let result = validate_reserved(&[request("", count, ids)], &reserved);
+            assert_eq!(result.is_ok(), is_valid, "{ids}");
+        }
     }
 
     #[test]

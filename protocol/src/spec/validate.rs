@@ -12,7 +12,7 @@ use super::error::{SpecError, invalid, unsupported};
 use super::{
     ContainerSpec, EndpointMode, FailureAction, Limits, ModeKind, NodeSpec, OnNodeLoss,
     PublishMode, Runtime, SPEC_BYTES_MAX, ServiceSpec, TaskTemplate, Transport, UpdateConfig,
-    container, generic, health, mount, templates,
+    container, device_request, generic, health, mount, templates,
 };
 use crate::image::Reference;
 
@@ -120,6 +120,7 @@ pub fn validate(spec: &ServiceSpec) -> Result<(), SpecError> {
     validate_resources(limits.nano_cpus, limits.memory_bytes)?;
     validate_resources(reservations.nano_cpus, reservations.memory_bytes)?;
     generic::validate(&reservations.generic_resources)?;
+    device_request::validate_reserved(&container.device_requests, &reservations.generic_resources)?;
     spec.task_template.placement.validate()?;
 
     validate_mode(spec)?;

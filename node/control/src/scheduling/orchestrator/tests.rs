@@ -513,8 +513,8 @@ fn a_global_service_covers_the_nodes() {
 }
 
 #[test]
-fn tasks_run_where_their_devices_are_and_a_replica_outlasts_a_missing_report() {
-    for (spec, remaining) in [(spec(1, "a", ""), &[2][..]), (GLOBAL.to_owned(), &[])] {
+fn tasks_run_where_their_devices_are_and_outlast_a_missing_report() {
+    for spec in [spec(1, "a", ""), GLOBAL.to_owned()] {
         let spec = spec.replace(r#""Image""#, r#""DeviceRequests":[{"Count":-1}],"Image""#);
         let mut world = World::new(3, &spec);
         let offer = |world: &mut World, devices: &[&str]| {
@@ -531,7 +531,7 @@ fn tasks_run_where_their_devices_are_and_a_replica_outlasts_a_missing_report() {
         );
 
         offer(&mut world, &[]);
-        assert_eq!(world.nodes_used(), remaining);
+        assert_eq!(world.nodes_used(), [2]);
     }
 }
 

@@ -1,6 +1,8 @@
 //! Keeps one slot for each node on which a global service should run.
 
+use shoal_protocol::TaskState;
 use shoal_protocol::record::SlotName;
+use shoal_protocol::value::Slot;
 
 use super::{Reconciler, replicas};
 use crate::scheduling::orchestrator::{Reason, names_in_use, slot};
@@ -18,7 +20,10 @@ pub(super) fn ensure_per_node(reconciler: &mut Reconciler<'_, '_>) {
             replicas::discard(reconciler, name);
             continue;
         };
-        if node.is_drained() || (node.ready && !reconciler.request.covers(id, node)) {
+        // A running container has its devices, even while their CDI file is being written again.
+        let fits = reconciler.request.covers(id, node)
+            || (reconciler.request.matches_node(id, node) && runs_current_spec(reconciler, name));
+        if node.is_drained() || (node.ready && !fits) {
             reconciler.with_slot(name, |reconciler, _, slot| {
                 for position in slot::current_positions(slot, 0) {
                     if !reconciler.is_started_migration(&slot.tasks[position]) {
@@ -42,4 +47,15 @@ pub(super) fn ensure_per_node(reconciler: &mut Reconciler<'_, '_>) {
         reconciler.slots.entry(name).or_default();
         reconciler.fillable.insert(name);
     }
+}
+
+fn runs_current_spec(reconciler: &Reconciler<'_, '_>, name: SlotName) -> bool {
+    let mut tasks = reconciler
+        .slots
+        .get(&name)
+        .into_iter()
+        .flat_map(Slot::current);
+    tasks.any(|task| {
+        reconciler.desired.matches(task) && reconciler.state(task) == Some(TaskState::Running)
+    })
 }

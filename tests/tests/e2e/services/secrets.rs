@@ -224,9 +224,14 @@ fn check_files(lab: &Lab) -> Result<()> {
             count += 1;
         }
 
-        let id = node.id()?;
-        let left = shoal_containers::driver::secrets::directories(&id);
-        ensure!(left.is_empty(), "{left:?} were left");
+        // The files stay for as long as their task runs.
+        for directory in shoal_containers::driver::secrets::directories(&node.id()?) {
+            let kept = fs::read_dir(&directory)?.count();
+            ensure!(
+                kept == node.tasks().len(),
+                "{directory:?} has the files of {kept} tasks"
+            );
+        }
     }
     ensure!(count == 2, "{count} tasks were looked at");
     Ok(())

@@ -5,6 +5,7 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -19,7 +20,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use shoal_protocol::docker_api::{MARK_END, Swarm};
+use shoal_protocol::docker_api::{MARK_END, NO_QUORUM, Swarm};
 use shoal_protocol::endpoint::TcpEndpoint;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
@@ -78,6 +79,8 @@ pub(crate) struct Client {
     /// Opens connections over ssh. Initialised by the first request.
     dialer: OnceCell<Dialer>,
     pool: Pool,
+    /// True once a listing has come from a node without a quorum.
+    has_read_without_quorum: AtomicBool,
 }
 
 type RequestBody = BoxBody<Bytes, io::Error>;
@@ -100,6 +103,7 @@ impl Client {
             target,
             dialer: OnceCell::new(),
             pool: Pool::new(),
+            has_read_without_quorum: AtomicBool::new(false),
         }
     }
 
@@ -110,6 +114,16 @@ impl Client {
     /// Returns the machine that the client has logged in to over ssh, if any.
     pub(crate) fn remote(&self) -> Option<&Remote> {
         self.dialer.get().map(Dialer::remote)
+    }
+
+    pub(crate) fn has_read_without_quorum(&self) -> bool {
+        self.has_read_without_quorum.load(Ordering::Relaxed)
+    }
+
+    /// Sends a GET request and returns the response with its headers.
+    pub(crate) async fn get_response(&self, path: &str) -> Result<Response<Incoming>, CliError> {
+        self.send(Method::GET, path, empty(), RESPONSE_TIMEOUT)
+            .await
     }
 
     /// Sends a GET request and decodes the response.
@@ -393,6 +407,10 @@ impl Client {
             Ok(Err(error)) => return Err(self.send_error(connection, &error).await),
             Err(_) => return Err(response_timeout(timeout)),
         };
+
+        if response.headers().contains_key(NO_QUORUM) {
+            self.has_read_without_quorum.store(true, Ordering::Relaxed);
+        }
 
         let status = response.status();
         if status.is_success() || status == StatusCode::SWITCHING_PROTOCOLS {

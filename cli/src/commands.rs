@@ -21,7 +21,7 @@ pub(crate) mod volume;
 
 use clap::Subcommand;
 
-use self::cluster::{alert, backup, events, recover, status, top, upgrade};
+use self::cluster::{alert, backup, events, recover, status, top, upgrade, web};
 use self::container::{attach, cp, exec, port_forward, ps, run, stats};
 use self::help::{completion, man};
 use self::registry::{login, logout};
@@ -124,6 +124,8 @@ pub(crate) enum Command {
     Import(import::ImportArgs),
     /// Display a live view of nodes, services, tasks, leases, traffic and events
     Top(top::TopArgs),
+    /// Open the cluster's web page in a browser
+    Web(web::WebArgs),
     /// Generate the autocompletion script for the specified shell
     Completion(completion::CompletionArgs),
     /// Write the manual pages
@@ -192,6 +194,25 @@ impl Command {
         }
     }
 
+    /// Returns true if the command lists objects of the cluster, as one node knows them.
+    pub(crate) fn is_listing(&self) -> bool {
+        use {
+            node::NodeCommand as Node, service::ServiceCommand as Service,
+            stack::StackCommand as Stack,
+        };
+        matches!(
+            self,
+            Self::Ps(_)
+                | Self::Node(Node::Ls(_) | Node::Ps(_))
+                | Self::Service(Service::Ls(_) | Service::Ps(_))
+                | Self::Stack(Stack::Ls(_) | Stack::Ps(_) | Stack::Services(_))
+                | Self::Network(network::NetworkCommand::Ls(_))
+                | Self::Route(route::RouteCommand::Ls(_))
+                | Self::Secret(object::SecretCommand::Ls(_))
+                | Self::Config(object::ConfigCommand::Ls(_))
+        )
+    }
+
     /// Returns true if the command changes the membership or prunes the disk of the node that receives it, so the
     /// choice of node matters.
     pub(crate) fn needs_named_node(&self) -> bool {
@@ -249,6 +270,7 @@ impl Command {
             Self::Backup(args) => backup::run(client, args).await,
             Self::Import(args) => import::run(client, args).await,
             Self::Top(args) => top::run(client, args).await,
+            Self::Web(args) => web::run(client, args).await,
             Self::Completion(args) => completion::run(&args),
             Self::Man(args) => man::run(&args),
         }

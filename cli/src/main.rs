@@ -157,7 +157,13 @@ fn current_context() -> Result<Option<String>, CliError> {
 /// Runs a command. If it fails on a misspelled name, adds a suggestion to the error.
 async fn run_with_hint(command: Command, client: &Client) -> Result<(), CliError> {
     let is_read_only = command.is_read_only();
+    let is_listing = command.is_listing();
     let Err(error) = command.run(client).await else {
+        if is_listing && client.has_read_without_quorum() {
+            eprintln!(
+                "This list may be stale, as the node that sent it has no quorum; see 'shoal status'"
+            );
+        }
         return Ok(());
     };
 

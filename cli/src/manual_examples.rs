@@ -65,8 +65,13 @@ fn compose_file(block: &str) -> Option<String> {
 
 #[test]
 fn every_compose_file_of_the_manual_is_read_without_a_warning() {
+    let variables = [
+        ("SITE", "example.com"),
+        ("API_KEY", "key"),
+        ("STACK", "shop"),
+    ];
     let environment =
-        BTreeMap::from(["SITE", "API_KEY"].map(|name| (name.to_owned(), "example.com".to_owned())));
+        BTreeMap::from(variables.map(|(name, value)| (name.to_owned(), value.to_owned())));
     let mut count = 0;
     for page in shoal_manual::pages() {
         let blocks = page.blocks.iter().filter(|block| block.language == "yaml");

@@ -27,6 +27,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
         &[
             "status",
             "top",
+            "web",
             "ps",
             "logs",
             "events",

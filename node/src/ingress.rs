@@ -52,7 +52,7 @@ mod udp;
 
 pub use findings::TaskFindings;
 pub use forwarders::Forwarders;
-pub use http_routes::Certificates;
+pub use http_routes::{Certificates, RouteFiles};
 
 use crate::connection_tracker::{Connection, ConnectionTracker};
 use metrics::IngressMetrics;
@@ -199,6 +199,7 @@ struct Shared {
     /// The result of the last attempt to open each port, until the port is closed.
     bind_results: watch::Sender<BTreeMap<PublishedPort, Result<(), String>>>,
     certificates: watch::Sender<Certificates>,
+    route_files: watch::Sender<RouteFiles>,
 }
 
 /// The ports to listen on: the route table, the ports in host mode, and those of standalone containers.
@@ -257,6 +258,7 @@ impl Ingress {
             port_errors: watch::Sender::default(),
             bind_results: watch::Sender::default(),
             certificates: watch::Sender::default(),
+            route_files: watch::Sender::default(),
             tunnels,
             config,
         });

@@ -47,8 +47,8 @@ pub use plan::{
 pub use reachability::{NodeReachability, TaskReachability};
 pub use release::{HoldRequest, ReleaseRequest, ReleaseStatus, ReleasedService, StackReleases};
 pub use service::{
-    Endpoint, JobStatus, PlannedMove, RebalanceStatus, ScheduleStatus, Service, ServiceStatus,
-    UpdateStatus, VirtualIp,
+    Endpoint, JobStatus, PlannedMove, RebalanceStatus, Restarts, ScheduleStatus, Service,
+    ServiceStatus, UpdateStatus, VirtualIp,
 };
 pub use service_state::{Blocker, ServiceState, ServiceStates, TaskSummary};
 pub use stats::{
@@ -71,6 +71,9 @@ pub use volume::{
 /// A header of `exec` and `attach`. In a request it asks for an empty frame after the last output, and in the response
 /// it promises one. Without that frame, a client cannot tell truncated output from complete output.
 pub const MARK_END: &str = "x-shoal-mark-end";
+
+/// The header of a listing from a node that cannot reach a majority of the voters, so that its state may be stale.
+pub const NO_QUORUM: &str = "x-shoal-no-quorum";
 
 /// The version of an object, which an update must pass in `?version=`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]

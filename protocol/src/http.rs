@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 pub mod labels;
 mod settings;
+pub mod users;
 
 pub use labels::{BackendProtocol, HttpRoute, RouteOptions, TlsMode};
 pub use settings::{AcmeSettings, HttpSettings, HttpSettingsError, LETS_ENCRYPT};
@@ -16,6 +17,49 @@ pub const PUBLIC_ADDRESS_LABEL: &str = "shoal.public-address";
 pub const HTTP_PORT: u16 = 80;
 /// Port on which ingress nodes serve HTTPS.
 pub const HTTPS_PORT: u16 = 443;
+
+/// The requests to a host name that one node has served. Source: shoal's own API, `GET /shoal/routes/log`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct NodeRequests {
+    /// Identifier of the node.
+    #[serde(rename = "ID")]
+    pub id: String,
+    /// Host name of the node.
+    pub hostname: String,
+    /// The requests that have ended since the cursor of the query.
+    pub requests: Vec<RouteRequest>,
+    /// The cursor for the next query; `None` if the node serves no routes.
+    pub cursor: Option<u64>,
+    /// True if requests were dropped since the cursor of the query.
+    pub has_gap: bool,
+    /// Why the node's requests are not known; empty if they are.
+    pub error: String,
+}
+
+/// A request to a route.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct RouteRequest {
+    /// Time of its end, in nanoseconds since 1970.
+    pub time_ns: u64,
+    /// Address of the client.
+    pub client: String,
+    /// The method.
+    pub method: String,
+    /// The host and the path, without the query.
+    pub target: String,
+    /// The status of the response; 499 if the client left before it.
+    pub status: u16,
+    /// Size of the response's body.
+    pub bytes: u64,
+    /// Time from the head of the request to the end of the response.
+    pub duration_ns: u64,
+    /// Name of the task that responded; empty if none did.
+    pub task: String,
+    /// The type of the proxy's own error, as in `Proxy-Status`; empty if there was none.
+    pub error: String,
+}
 
 /// The state of a route. Source: shoal's own API, `GET /shoal/routes`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -152,6 +152,15 @@ impl Level {
     /// From this level on, nodes offer CDI devices, and services ask for them ([`crate::spec::device_request`]).
     pub const CDI_DEVICES: Level = Level(8);
 
+    /// From this level on, routes can admit only some visitors, and have an error page ([`crate::http::RouteOptions`]).
+    pub const PRIVATE_ROUTES: Level = Level(8);
+
+    /// From this level on, a user's job sets the records of ACME's DNS-01 challenges ([`crate::tls::DnsChallenge`]).
+    pub const DNS_CHALLENGES: Level = Level(8);
+
+    /// From this level on, a slot counts its restarts ([`crate::value::Slot::restarts`]).
+    pub const COUNTED_RESTARTS: Level = Level(8);
+
     /// Refuses `feature` if this level is below `needed`, the level that introduced it.
     pub fn require(self, needed: Level, feature: &str) -> Result<(), LevelTooLow> {
         if self >= needed {

@@ -105,6 +105,17 @@ pub struct Order {
     pub is_counted: bool,
 }
 
+/// The TXT record that proves control of a site's name to the CA.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DnsChallenge {
+    /// Key of the site.
+    pub site: Key,
+    /// Name of the record, without a trailing dot.
+    pub name: String,
+    /// Its text, in base64url.
+    pub value: String,
+}
+
 /// Consecutive failures, and the backoff after them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Backoff {
@@ -280,6 +291,14 @@ impl Site {
         self.order = None;
         self.backoff = Backoff::default();
         self.unreachable = None;
+    }
+}
+
+impl DnsChallenge {
+    /// Returns the record for a host name. A wildcard has that of its domain (RFC 8555, 7.1.3 and 8.4).
+    pub fn new(site: Key, host: &str, value: String) -> Self {
+        let name = format!("_acme-challenge.{}", host.trim_start_matches("*."));
+        Self { site, name, value }
     }
 }
 

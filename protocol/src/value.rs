@@ -338,6 +338,8 @@ pub struct ServiceObject {
     pub skips_checks: bool,
     /// Set while a deployment holds the service. `None` below [`Level::RELEASES`].
     pub hold: Option<crate::write::release::Hold>,
+    /// The record for the last run of a job that sets DNS records. `None` below [`Level::DNS_CHALLENGES`].
+    pub dns_challenge: Option<crate::tls::DnsChallenge>,
 }
 
 impl ServiceObject {
@@ -480,6 +482,29 @@ pub struct Slot {
     /// The last task that has passed the check of a guarded update, and the time of that by its node's clock. `None`
     /// below [`Level::RECORDED_DECISIONS`].
     pub passed: Option<(TaskId, WallTime)>,
+    /// `None` until the first restart, and below [`Level::COUNTED_RESTARTS`].
+    pub restarts: Option<Restarts>,
+}
+
+/// How often the restart policy has replaced a task that had ended. Unlike the history, this is never trimmed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Restarts {
+    /// Number of restarts.
+    pub count: u64,
+    /// Time of the last one.
+    pub last: WallTime,
+    /// Why that task had ended.
+    pub cause: String,
+}
+
+impl Restarts {
+    /// Returns the sum of both counts, with the later restart.
+    #[must_use]
+    pub fn plus(self, other: Self) -> Self {
+        let count = self.count.saturating_add(other.count);
+        let later = if other.last < self.last { self } else { other };
+        Self { count, ..later }
+    }
 }
 
 impl Slot {
@@ -497,6 +522,7 @@ impl Slot {
     /// Returns the number of trailing fields that are zero. Each encodes to one byte.
     fn trailing_zero_fields(&self) -> usize {
         let unset = [
+            self.restarts.is_none(),
             self.passed.is_none(),
             self.reasons.is_empty(),
             self.home.is_none(),
@@ -725,6 +751,7 @@ mod round_trip {
             runs: None,
             rebalance: None,
             ingress_nodes: Vec::new(),
+            dns_challenge: None,
             skips_checks: false,
             hold: None,
         };
@@ -822,6 +849,7 @@ mod round_trip {
             runs: None,
             rebalance: None,
             ingress_nodes: Vec::new(),
+            dns_challenge: None,
             skips_checks: false,
             hold: None,
         };

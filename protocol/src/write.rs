@@ -215,6 +215,13 @@ pub enum Write {
         /// The change of its record.
         change: Box<stack::StackChange>,
     },
+    /// Starts a run of the job that sets DNS records, unless one is in progress. Needs [`Level::DNS_CHALLENGES`].
+    RunForDnsChallenge {
+        /// Identifier of the job.
+        id: ServiceId,
+        /// The record to set.
+        challenge: crate::tls::DnsChallenge,
+    },
 }
 
 /// The change of a service's registry credentials in an update. Source: Docker Engine API v1.50, `registryAuthFrom`.
@@ -284,6 +291,7 @@ impl Write {
             | Self::AdvanceSchedule { .. }
             | Self::RunJob { .. }
             | Self::RunForIngressNodes { .. }
+            | Self::RunForDnsChallenge { .. }
             | Self::Rebalance { .. }
             | Self::Hold { .. }
             | Self::RemoveObject { .. }
@@ -335,6 +343,7 @@ impl Write {
             | Self::AdvanceSchedule { .. }
             | Self::RunJob { .. }
             | Self::RunForIngressNodes { .. }
+            | Self::RunForDnsChallenge { .. }
             | Self::Rebalance { .. }
             | Self::Hold { .. }
             | Self::RemoveObject { .. }

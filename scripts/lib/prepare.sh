@@ -174,6 +174,7 @@ prepare_https() {
   need curl curl
   need h2load nghttp2-client
   need haproxy haproxy
+  need htpasswd apache2-utils
   need caddy caddy
   need knotd knot
   need knsupdate knot-dnsutils
@@ -215,6 +216,9 @@ prepare_machine() {
 }
 
 prepare_manual() {
+  need htpasswd apache2-utils
+  need knotd knot
+  need knsupdate knot-dnsutils
   prepare_tutorial
   need journalctl systemd
   need psql postgresql-client

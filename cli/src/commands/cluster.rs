@@ -8,3 +8,4 @@ pub(super) mod recover;
 pub(super) mod status;
 pub(super) mod top;
 pub(super) mod upgrade;
+pub(super) mod web;

@@ -8,6 +8,7 @@ use crate::output::print;
 
 mod config;
 pub(super) mod deployed;
+mod logs;
 pub(super) mod ls;
 mod renew;
 
@@ -17,6 +18,8 @@ pub(crate) enum RouteCommand {
     /// List routes with their backends, certificates and problems
     #[command(visible_alias = "list")]
     Ls(ls::LsArgs),
+    /// Follow the requests to a host name on all nodes
+    Logs(logs::LogsArgs),
     /// Display or change the settings of all routes
     Config(config::ConfigArgs),
     /// Print the root certificate of the private CA (tls=internal)
@@ -30,6 +33,7 @@ impl RouteCommand {
     pub(crate) async fn run(self, client: &Client) -> Result<(), CliError> {
         match self {
             Self::Ls(args) => ls::run(client, args).await,
+            Self::Logs(args) => logs::run(client, args).await,
             Self::Config(args) => config::run(client, args).await,
             Self::Ca => print(&client.get_text("/shoal/routes/ca").await?),
             Self::Renew(args) => renew::run(client, args).await,

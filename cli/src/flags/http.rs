@@ -119,10 +119,10 @@ impl RouteTable {
                 .routes
                 .extract_if(.., |(name, _)| *name == flag.name)
                 .next();
-            let inherited = match previous {
-                Some((_, old_port)) if is_new_port => self.options.get(&old_port).cloned(),
-                Some(_) | None => None,
-            };
+            let former_options = previous
+                .and_then(|(_, old_port)| self.options.get(&old_port).cloned())
+                .unwrap_or_default();
+            let inherited = is_new_port.then(|| former_options.clone());
 
             let options = self
                 .options
@@ -130,12 +130,24 @@ impl RouteTable {
                 .or_insert(inherited.unwrap_or_default());
             let tls_before = tls_of(options);
             options.extend(flag.options.clone());
-            if tls_of(options) != tls_before
+            let options_after = options.clone();
+            if tls_of(&options_after) != tls_before
                 && let Some(name) = self.other_route(&port, flags)
             {
                 return Err(CliError::Failed(format!(
                     "that would change tls for {name} too, which has the same port; to change it for all routes to \
                      that port, use --label-add {PREFIX}{port}.tls=VALUE"
+                )));
+            }
+
+            let is_lost = |option: &&str| {
+                former_options.contains_key(*option) && !options_after.contains_key(*option)
+            };
+            if let Some(option) = labels::ACCESS_OPTIONS.into_iter().find(is_lost) {
+                return Err(CliError::Failed(format!(
+                    "that would open {}, as port {port} lacks the option {option}; add the option, or remove the \
+                     route first",
+                    flag.name
                 )));
             }
 
@@ -185,6 +197,16 @@ fn tls_of(options: &BTreeMap<String, String>) -> TlsMode {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_private_name_is_not_moved_to_an_open_port() {
+        let mut all = BTreeMap::new();
+        let flags = ["a.test:80,users=team", "b.test:81"].map(|flag| flag.parse().unwrap());
+        change(&mut all, &[], &flags).unwrap();
+
+        let error = change(&mut all, &[], &["a.test:81".parse().unwrap()]).unwrap_err();
+        assert!(error.to_string().contains("would open a.test"), "{error}");
+    }
 
     #[test]
     fn a_new_name_does_not_change_the_tls_of_others() {

@@ -24,7 +24,7 @@ use shoal_protocol::docker_api::{
     ContainerStats, DiskSpace, JoinTokens, PeerLink, RebalanceStatus, ServiceStates, StackReleases,
     TaskReachability,
 };
-use shoal_protocol::http::{CheckRequest, CheckResult, HttpRoute, RenewRequest};
+use shoal_protocol::http::{CheckRequest, CheckResult, HttpRoute, NodeRequests, RenewRequest};
 use shoal_protocol::object::Sealed;
 use shoal_protocol::settings::ClusterSettings;
 use shoal_protocol::spec::{Availability, ServiceSpec};
@@ -213,14 +213,24 @@ pub trait LogsBackend {
 /// The operations behind `/shoal/*`, which Docker does not have.
 #[async_trait]
 pub trait ShoalBackend {
-    /// Checks the keys and chains in the secrets that these routes name.
-    async fn check_certificates(&self, routes: &[HttpRoute]) -> Result<(), ApiError>;
+    /// Checks the certificates and the users in the secrets that these routes name.
+    async fn check_route_secrets(&self, routes: &[HttpRoute]) -> Result<(), ApiError>;
 
     /// Returns the root of the private CA in PEM format; `None` until a route has needed it.
     async fn private_root(&self) -> Result<Option<String>, ApiError>;
 
     /// Requests the root of a route from one of its tasks. Returns `None` if there is no such route.
     async fn check_route(&self, request: &CheckRequest) -> Result<Option<CheckResult>, ApiError>;
+
+    /// Returns the requests to a host name that this node has served since a cursor.
+    async fn route_requests(
+        &self,
+        host: &str,
+        after: Option<u64>,
+    ) -> Result<NodeRequests, ApiError>;
+
+    /// Returns true if this node is a member of a cluster, and cannot reach a majority of its voters.
+    async fn lacks_quorum(&self) -> bool;
 
     /// Fetches the metrics of the HTTP proxy's process, if one runs.
     async fn refresh_http_metrics(&self) {}

@@ -26,6 +26,7 @@ use crate::snapshot::{Snapshot, SnapshotQuery, TaskSelector};
 use crate::{Api, ApiError};
 
 pub(crate) mod archive;
+mod ending;
 mod reader;
 mod resume;
 
@@ -49,6 +50,7 @@ pub(super) struct LogsQuery {
     tail: Option<String>,
     details: Option<String>,
     until: Option<String>,
+    ending: Option<String>,
 }
 
 /// The parsed parameters of a `logs` call.
@@ -58,6 +60,8 @@ struct LogOptions {
     stderr: bool,
     timestamps: bool,
     details: bool,
+    /// True if the log of a task that has ended gets a last line with the cause.
+    ending: bool,
     query: LogQuery,
     /// Excludes lines that were written later; `None` means no limit.
     until: Option<WallTime>,
@@ -80,6 +84,7 @@ impl LogOptions {
             stderr,
             timestamps: is_true(query.timestamps.as_deref()),
             details: is_true(query.details.as_deref()),
+            ending: is_true(query.ending.as_deref()),
             query: LogQuery {
                 tail,
                 since,
@@ -190,6 +195,7 @@ pub(super) async fn tail(api: Api, task: &str, lines: usize) -> Result<Frames, A
         stderr: true,
         timestamps: false,
         details: false,
+        ending: true,
         query,
         until: None,
     };
@@ -376,6 +382,7 @@ mod tests {
     #[test]
     fn options_are_encoded_for_a_peer() {
         let options = LogOptions {
+            ending: false,
             stdout: true,
             stderr: false,
             timestamps: true,

@@ -22,6 +22,7 @@ mod node_loss;
 pub(crate) mod page;
 mod plan;
 mod recovery;
+mod request_log;
 pub(crate) mod service_images;
 mod services;
 pub(crate) mod stats;
@@ -60,6 +61,7 @@ pub(super) fn routes(api: &Api) -> Router<Api> {
         .route("/shoal/routes", get(http_routes::list))
         .route("/shoal/routes/ca", get(http_routes::private_root))
         .route("/shoal/routes/check", post(http_routes::check))
+        .route("/shoal/routes/log", get(request_log::read))
         .route("/shoal/routes/renew", post(http_routes::renew))
         .route(
             "/shoal/secrets/{id}/compare",

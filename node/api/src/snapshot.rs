@@ -13,7 +13,8 @@ use shoal_protocol::spec::{NodeSpec, ServiceSpec};
 use shoal_protocol::status::UnderReplicatedService;
 use shoal_protocol::token::Role;
 use shoal_protocol::value::{
-    ClusterObject, NodeObject, NodeStatus, Progress, Runs, ServiceObject, SlotTask, TaskReport,
+    ClusterObject, NodeObject, NodeStatus, Progress, Restarts, Runs, ServiceObject, SlotTask,
+    TaskReport,
 };
 use shoal_protocol::{Level, NodeId, ObjectId, ServiceId, TaskState, WallTime};
 
@@ -186,6 +187,8 @@ pub struct ServiceView {
     pub progress: Option<Progress>,
     /// The service's task counts; zero unless requested.
     pub counts: TaskCounts,
+    /// The restarts of all its slots; `None` if there was none.
+    pub restarts: Option<Restarts>,
 }
 
 /// A secret, config or network, as a request sees it.

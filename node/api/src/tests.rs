@@ -176,6 +176,7 @@ fn service(store: &mut Store, id: ServiceId, spec: &str, index: u64) {
         runs: None,
         rebalance: None,
         ingress_nodes: Vec::new(),
+        dns_challenge: None,
         skips_checks: false,
         hold: None,
         ports,

@@ -177,6 +177,7 @@ fn put_service(store: &mut Store, service: u32) -> Result<()> {
         runs: None,
         rebalance: None,
         ingress_nodes: Vec::new(),
+        dns_challenge: None,
         skips_checks: false,
         hold: None,
         ports: Vec::new(),

@@ -54,6 +54,8 @@ pub(crate) struct Upstream {
     has_answered: AtomicBool,
     probing: Mutex<Probing>,
     is_suspect: AtomicBool,
+    /// True if the backend has left the table because it was told to stop.
+    is_stopping: AtomicBool,
     requests: AtomicU32,
     latency: Mutex<Latency>,
     /// The round-trip time to its node, in microseconds.
@@ -96,6 +98,7 @@ impl Upstream {
             has_answered: AtomicBool::new(true),
             probing: Mutex::new(Probing::Off),
             is_suspect: AtomicBool::new(backend.suspect),
+            is_stopping: AtomicBool::new(false),
             requests: AtomicU32::new(0),
             latency: Mutex::new(Latency::new(now)),
             distance_us: AtomicU64::new(0),
@@ -114,6 +117,15 @@ impl Upstream {
 
     pub(crate) fn set_suspect(&self, is_suspect: bool) {
         self.is_suspect.store(is_suspect, Relaxed);
+    }
+
+    pub(crate) fn record_stop(&self) {
+        self.is_stopping.store(true, Relaxed);
+    }
+
+    /// Returns true if the backend has left the table because it was told to stop, or its node restarts.
+    pub(crate) fn is_stopped_on_purpose(&self) -> bool {
+        self.is_stopping.load(Relaxed) || self.interrupted.is_cancelled()
     }
 
     pub(crate) fn rollout(&self) -> Rollout {

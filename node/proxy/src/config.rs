@@ -35,6 +35,8 @@ pub(crate) const REQUESTS_PER_WINDOW: usize =
 pub struct Config {
     /// Single-threaded runtimes, at least one. A connection and all its requests stay on one of them.
     pub runtimes: Vec<Handle>,
+    /// The runtime on which passwords are verified. That blocks its thread, so it should serve nothing else.
+    pub password_runtime: Handle,
     pub connector: Arc<dyn Connector>,
     pub metrics: Arc<Metrics>,
     pub limits: Limits,
@@ -49,7 +51,8 @@ pub trait Connector: Send + Sync + 'static {
     /// proxy has its own.
     ///
     /// The stream must fail when the backend's node is declared down, and must charge large buffers to `buffers`.
-    /// [`io::ErrorKind::QuotaExceeded`] means that the site has used up its share of connections.
+    /// [`io::ErrorKind::QuotaExceeded`] means that the site has used up its share of connections, and
+    /// [`io::ErrorKind::HostUnreachable`] that the backend's node could not be asked.
     async fn connect(
         &self,
         endpoint: Endpoint,

@@ -92,18 +92,18 @@ fn is_usable(backend: &Upstream) -> bool {
     !backend.is_suspect() && backend.failure().is_none() && backend.role() != Role::Held
 }
 
-/// Returns a connection for a request that failed at `failed`, to another backend if there is one. It is a new
+/// Returns a connection for a request that has failed, to a backend that is not `avoided` if there is one. It is a new
 /// connection, since pooled ones may go to the same dead node.
 pub(crate) async fn reconnect(
     worker: &Worker,
     route: &ActiveRoute,
-    failed: Endpoint,
+    avoided: Vec<Endpoint>,
 ) -> Result<Checkout, Error> {
     let has_other = route
         .upstreams
         .iter()
-        .any(|upstream| upstream.endpoint != failed && upstream.role() != Role::Held);
-    let tried = if has_other { vec![failed] } else { Vec::new() };
+        .any(|upstream| !avoided.contains(&upstream.endpoint) && upstream.role() != Role::Held);
+    let tried = if has_other { avoided } else { Vec::new() };
     Box::pin(connect(worker, route, None, tried, Duration::ZERO)).await
 }
 

@@ -11,6 +11,14 @@ use hyper::StatusCode;
 pub(crate) enum Error {
     #[error("{0}")]
     BadRequest(&'static str),
+    #[error("this site needs a name and a password")]
+    Unauthorized,
+    #[error("this site does not admit your address")]
+    Forbidden,
+    #[error("too many wrong passwords from your address; try again later")]
+    TooManyLogins,
+    #[error("passwords for this site cannot be checked at the moment; try again later")]
+    UsersMissing,
     #[error("no site is served under this name and path")]
     NoRoute,
     #[error("the body of the request did not arrive in time")]
@@ -63,15 +71,19 @@ impl Error {
     pub(crate) fn status(self) -> StatusCode {
         match self {
             Self::BadRequest(_) => StatusCode::BAD_REQUEST,
+            Self::Unauthorized => StatusCode::UNAUTHORIZED,
+            Self::Forbidden => StatusCode::FORBIDDEN,
             Self::NoRoute => StatusCode::NOT_FOUND,
             Self::RequestTimeout => StatusCode::REQUEST_TIMEOUT,
             Self::Misdirected => StatusCode::MISDIRECTED_REQUEST,
-            Self::TooManyRequests => StatusCode::TOO_MANY_REQUESTS,
+            Self::TooManyRequests | Self::TooManyLogins => StatusCode::TOO_MANY_REQUESTS,
             Self::ConnectionRefused
             | Self::ConnectionTerminated
             | Self::BackendTls
             | Self::InvalidResponse => StatusCode::BAD_GATEWAY,
-            Self::SiteBusy | Self::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
+            Self::SiteBusy | Self::Unavailable | Self::UsersMissing => {
+                StatusCode::SERVICE_UNAVAILABLE
+            }
             Self::ConnectionTimeout | Self::ResponseTimeout => StatusCode::GATEWAY_TIMEOUT,
         }
     }
@@ -81,7 +93,10 @@ impl Error {
         match self {
             Self::BadRequest(_) | Self::RequestTimeout => "http_request_error",
             Self::NoRoute | Self::Misdirected => "destination_not_found",
-            Self::TooManyRequests => "http_request_denied",
+            Self::Unauthorized | Self::Forbidden | Self::TooManyRequests | Self::TooManyLogins => {
+                "http_request_denied"
+            }
+            Self::UsersMissing => "proxy_configuration_error",
             Self::SiteBusy => "connection_limit_reached",
             Self::BackendTls => "tls_protocol_error",
             Self::ConnectionRefused => "connection_refused",

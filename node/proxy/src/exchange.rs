@@ -26,11 +26,16 @@ use crate::error::Error;
 use crate::forwarded::Client;
 use crate::quota::Ticket;
 use crate::request_body::poll_complete;
+use crate::request_log::{self, LoggedRequest};
 use crate::router::ActiveRoute;
 use crate::worker::Worker;
 
 /// The status under which a request is counted if its client disconnected before the response, as in nginx.
 const CLIENT_CLOSED_REQUEST: u16 = 499;
+
+/// Upper bounds on the characters of a method and of a target in the request log. The rest is cut off.
+const METHOD_CHARS_MAX: usize = 16;
+const TARGET_CHARS_MAX: usize = 200;
 
 /// The state that the requests of one client connection share.
 pub(crate) struct Session {
@@ -76,6 +81,8 @@ pub(crate) struct Exchange {
     pub(crate) checkout: Option<Checkout>,
     /// Bytes of the response body sent so far.
     pub(crate) sent_bytes: u64,
+    /// True once the visitor has met the conditions of the route's [`crate::Access`].
+    pub(crate) is_authorized: bool,
     version: Version,
     route: Option<Arc<ActiveRoute>>,
     ticket: Option<Ticket>,
@@ -102,6 +109,7 @@ impl Exchange {
             started,
             checkout: None,
             sent_bytes: 0,
+            is_authorized: false,
             version,
             route: None,
             ticket: None,
@@ -112,7 +120,7 @@ impl Exchange {
         }
     }
 
-    /// Attributes the request to a route, and counts it towards the shares of its client and its service.
+    /// Attributes the request to a route, checks its client's address, and counts it towards the shares of its client and its service.
     pub(crate) fn admit(
         &mut self,
         route: &Arc<ActiveRoute>,
@@ -121,7 +129,8 @@ impl Exchange {
         head: &Parts,
     ) -> Result<(), Error> {
         self.route = Some(route.clone());
-        if route.config.access_log {
+        let request_log = &self.session.worker.shared.request_log;
+        if route.config.access_log || request_log.is_followed(&route.config.host, self.started) {
             self.log = Some(Box::new(LogEntry {
                 client,
                 method: head.method.clone(),
@@ -130,6 +139,15 @@ impl Exchange {
                 error: None,
             }));
         }
+
+        // This precedes the shares, so that strangers cannot use up those of a private site.
+        if let Some(allowed) = &route.allowed
+            && !allowed.contains(client)
+        {
+            debug!(%client, host, "refusing a client that the route does not allow");
+            return Err(Error::Forbidden);
+        }
+        self.is_authorized = !route.config.access.needs_password;
 
         let Some(ticket) = self.session.worker.shared.requests.acquire(client) else {
             debug!(%client, host, "refusing a request beyond its client's share");
@@ -143,6 +161,12 @@ impl Exchange {
         };
         self.grant = Some(grant);
         Ok(())
+    }
+
+    /// Returns the route's error page, if the visitor may see it.
+    pub(crate) fn error_page(&self) -> Option<Bytes> {
+        let route = self.route.as_ref().filter(|_| self.is_authorized)?;
+        route.error_page.clone()
     }
 
     /// Returns true if the response must tell an HTTP/1 client to send no further request.
@@ -212,8 +236,36 @@ impl Exchange {
         }
     }
 
-    /// Writes the access log entry. The query is omitted, as it often contains tokens.
-    fn write_log(&self, entry: &LogEntry, now: Instant) {
+    /// Writes the entries of both logs. The query is omitted, as it often contains tokens.
+    fn write_log(&self, entry: &LogEntry, route: &ActiveRoute, now: Instant) {
+        let request_log = &self.session.worker.shared.request_log;
+        if request_log.is_followed(&route.config.host, now) {
+            let target = entry.host.chars().chain(entry.uri.path().chars());
+            let request = LoggedRequest {
+                time: request_log::time_of_day(),
+                client: entry.client,
+                method: entry
+                    .method
+                    .as_str()
+                    .chars()
+                    .take(METHOD_CHARS_MAX)
+                    .collect(),
+                target: target.take(TARGET_CHARS_MAX).collect(),
+                status: self.status.unwrap_or_default(),
+                bytes: self.sent_bytes,
+                duration: now - self.started,
+                task: self
+                    .checkout
+                    .as_ref()
+                    .map(|checkout| checkout.backend.name.clone()),
+                error: entry.error.map(|error| error.kind().to_owned()),
+            };
+            request_log.record(&route.config.host, request);
+        }
+        if !route.config.access_log {
+            return;
+        }
+
         info!(
             target: "shoal_proxy::access",
             client = %entry.client,
@@ -239,8 +291,8 @@ impl Drop for Exchange {
             self.record(CLIENT_CLOSED_REQUEST, None);
             self.limit_resets(now);
         }
-        if let Some(entry) = &self.log {
-            self.write_log(entry, now);
+        if let (Some(entry), Some(route)) = (&self.log, &self.route) {
+            self.write_log(entry, route, now);
         }
 
         // A connection that still has part of a response on it cannot be reused, so it is dropped.

@@ -1,7 +1,7 @@
 //! Sends a request to a backend and waits for the head of the response. Decides whether a failed request is retried.
 //!
 //! Any request is retried as long as none of it has been sent. After that, only a request with a safe method and no
-//! body is retried, and only once, since it may be the request that crashes backends.
+//! body is retried, only once, and where [`crate::retry`] allows it.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -17,6 +17,7 @@ use crate::connect::{self, Checkout, Forwarded};
 use crate::error::Error;
 use crate::probe::Unanswered;
 use crate::request_body::{Progress, RequestBody};
+use crate::retry::{self, suspected};
 use crate::router::ActiveRoute;
 use crate::worker::Worker;
 use crate::{pool, rollout, target};
@@ -51,12 +52,15 @@ pub(crate) async fn forward(
     let mut checkout = connect::checkout(worker, route, pinned, idle_max, now).await?;
 
     let mut attempts = 1;
+    let mut was_sent = false;
     loop {
         let Checkout {
             backend,
             connection,
         } = &mut checkout;
         target::set_form(&mut request, backend.protocol)?;
+        // Read in advance, as a canary that fails loses its role at once.
+        let is_canary = route.is_updating && backend.is_canary();
 
         // The duration of an upload depends on its client.
         let is_measured = request
@@ -110,6 +114,7 @@ pub(crate) async fn forward(
         }
 
         // A request that was already sent may be repeated once, and only if it is safe.
+        was_sent |= unsent.is_none();
         request = match unsent {
             Some(request) => request,
             None => spare.take().ok_or(error)?,
@@ -118,10 +123,14 @@ pub(crate) async fn forward(
         worker.shared.metrics.retries.inc();
         debug!(failed = %backend.name, attempt = attempts, "retrying a request");
 
-        let failed = backend.endpoint;
+        let failed = Arc::clone(backend);
         // The failed attempt must not keep its connection, or count as load, while the next one connects.
         drop(checkout);
-        checkout = connect::reconnect(worker, route, failed).await?;
+        checkout = if was_sent {
+            Box::pin(retry::connection(worker, route, &failed, is_canary)).await?
+        } else {
+            connect::reconnect(worker, route, vec![failed.endpoint]).await?
+        };
     }
 }
 
@@ -147,18 +156,6 @@ async fn idle_timeout(timeout: Duration, upload: Option<&Progress>) -> Error {
             Some(upload) if upload.last_frame.get() > since => since = upload.last_frame.get(),
             Some(upload) if upload.awaits_client.load(Relaxed) => return Error::RequestTimeout,
             Some(_) | None => return Error::ResponseTimeout,
-        }
-    }
-}
-
-/// Completes when the node of `backend` is suspect and that of another backend is not. A machine that loses power
-/// does not close its connections, so the request would otherwise wait until the node is declared down.
-async fn suspected(worker: &Worker, route: &ActiveRoute, backend: &Upstream) {
-    loop {
-        backend.suspected.notified().await;
-        let route = worker.shared.router.borrow().refresh(route);
-        if route.is_some_and(|route| route.upstreams.iter().any(|other| !other.is_suspect())) {
-            return;
         }
     }
 }

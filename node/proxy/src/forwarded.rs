@@ -17,11 +17,11 @@ static X_REAL_IP: HeaderName = HeaderName::from_static("x-real-ip");
 /// Maximum number of addresses that are read from `X-Forwarded-For`. Earlier ones are dropped.
 const HOPS_MAX: usize = 16;
 
-/// The networks of the proxies in front of this one.
+/// A set of addresses, such as those of the proxies in front of this one.
 #[derive(Default)]
-pub(crate) struct TrustedProxies(pub(crate) Vec<IpNet>);
+pub(crate) struct Networks(pub(crate) Vec<IpNet>);
 
-impl TrustedProxies {
+impl Networks {
     pub(crate) fn new(ranges: &[(IpAddr, u8)]) -> Self {
         Self(
             ranges
@@ -62,7 +62,7 @@ impl Client {
     ///
     /// Each proxy appends its own peer to `X-Forwarded-For`, so the list is reliable from its end back to the first
     /// untrusted address. That address is the client, which may have forged all entries before it.
-    pub(crate) fn resolve(&self, headers: &HeaderMap, trusted: &TrustedProxies) -> Self {
+    pub(crate) fn resolve(&self, headers: &HeaderMap, trusted: &Networks) -> Self {
         if !trusted.contains(self.address) {
             return self.clone();
         }
@@ -177,7 +177,7 @@ mod tests {
             (name.parse().unwrap(), value.as_bytes().try_into().unwrap())
         };
         let mut headers = lines.iter().map(line).collect();
-        let trusted = TrustedProxies(vec!["10.0.0.0/8".parse().unwrap()]);
+        let trusted = Networks(vec!["10.0.0.0/8".parse().unwrap()]);
         let client = Client::new(peer.parse().unwrap(), Scheme::Http).resolve(&headers, &trusted);
         client.set_headers(&mut headers, &HeaderValue::from_static("example.com"));
         headers

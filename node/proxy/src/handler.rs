@@ -1,14 +1,16 @@
 //! Handles one request: serves health checks, ACME challenges, redirects and errors itself, and forwards the rest.
 
 use std::convert::Infallible;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
+use bytes::Bytes;
 use futures::future::BoxFuture;
 use hyper::body::{Body, Incoming};
 use hyper::header::{
-    ALLOW, CACHE_CONTROL, CONNECTION, CONTENT_TYPE, HOST, HeaderValue, LOCATION, RETRY_AFTER,
-    SET_COOKIE, STRICT_TRANSPORT_SECURITY,
+    ALLOW, AUTHORIZATION, CACHE_CONTROL, CONNECTION, CONTENT_TYPE, HOST, HeaderValue, LOCATION,
+    RETRY_AFTER, SET_COOKIE, STRICT_TRANSPORT_SECURITY, WWW_AUTHENTICATE,
 };
 use hyper::http::request::Parts;
 use hyper::service::Service;
@@ -22,12 +24,13 @@ use crate::error::Error;
 use crate::exchange::{Content, Exchange, ResponseBody, Session};
 use crate::forward::forward;
 use crate::pacing::Pacer;
+use crate::passwords::Credentials;
 use crate::request_body::{self, RequestBody, UploadMemory};
 use crate::router::ActiveRoute;
 use crate::table::{Endpoint, Protocol, Scheme};
 use crate::upgrade::Upgrade;
 use crate::worker::Shared;
-use crate::{affinity, forwarded, headers, target};
+use crate::{affinity, forwarded, headers, login, target};
 
 /// The path that the proxy itself serves for any host, for the health checks of a load balancer in front of it.
 pub const HEALTH_PATH: &str = "/.well-known/shoal/health";
@@ -52,6 +55,8 @@ struct Forwarding {
     pinned: Option<Arc<Upstream>>,
     /// The client's side of the upgrade that the request asks for.
     upgrade: Option<OnUpgrade>,
+    /// The client and its credentials, which have to be checked first if the route needs a password.
+    login: Option<Box<(IpAddr, Credentials)>>,
 }
 
 impl Service<Request<Incoming>> for Handler {
@@ -62,7 +67,7 @@ impl Service<Request<Incoming>> for Handler {
     fn call(&self, request: Request<Incoming>) -> Self::Future {
         let mut exchange = Box::new(Exchange::begin(self.session.clone(), request.version()));
         let is_head = request.method() == Method::HEAD;
-        let (request, forwarding) = match decide(&self.session, &mut exchange, request) {
+        let (request, mut forwarding) = match decide(&self.session, &mut exchange, request) {
             Ok(Decision::Forward(request, forwarding)) => (request, forwarding),
             Ok(Decision::Respond(response)) => {
                 return Box::pin(async move { Ok(finish(exchange, Ok(response), is_head)) });
@@ -74,6 +79,16 @@ impl Service<Request<Incoming>> for Handler {
 
         let slot = self.upgrade.clone();
         Box::pin(async move {
+            if let Some(login) = forwarding.login.take() {
+                let (client, credentials) = *login;
+                let shared = &exchange.session.worker.shared;
+                let check = login::check(shared, &forwarding.route, client, credentials);
+                if let Err(error) = Box::pin(check).await {
+                    return Ok(finish(exchange, Err(error), is_head));
+                }
+                exchange.is_authorized = true;
+            }
+
             let forwarded = forward(
                 &exchange.session.worker,
                 &forwarding.route,
@@ -146,6 +161,12 @@ fn decide(
     let client = session.peer.resolve(&head.headers, &router.trusted_proxies);
     exchange.admit(route, client.address, &host, &head)?;
 
+    if router.evades_private_route(&host, path, route) {
+        return Err(Error::BadRequest(
+            "the path is another spelling of a private one",
+        ));
+    }
+
     // Scheme and host are corrected together, so that a client needs only one redirect.
     let scheme = if route.config.https {
         Scheme::Https
@@ -155,6 +176,18 @@ fn decide(
     let canonical = route.config.canonical.as_deref().unwrap_or(&host);
     if scheme != client.scheme || canonical != host {
         return redirect(scheme, canonical, &head.uri).map(Decision::Respond);
+    }
+
+    // This follows the redirect, so that no browser asks for a password without TLS. The password is meant for the
+    // proxy: an application would log it, or reject it as none of its own.
+    let mut login = None;
+    if route.config.access.needs_password {
+        let header = head.headers.remove(AUTHORIZATION);
+        let credentials = header.as_ref().and_then(Credentials::parse);
+        login = Some(Box::new((
+            client.address,
+            credentials.ok_or(Error::Unauthorized)?,
+        )));
     }
 
     // A backend that resolves `..` would serve a path outside the route's prefix.
@@ -190,6 +223,7 @@ fn decide(
         scheme: client.scheme,
         pinned: affinity::pinned(route, &head.headers).cloned(),
         upgrade: if is_upgrade { upgrade } else { None },
+        login,
     };
 
     if router.ignores_forwarded_host {
@@ -305,7 +339,7 @@ fn finish(
     is_head: bool,
 ) -> Response<ResponseBody> {
     let error = result.as_ref().err().copied();
-    let mut response = result.unwrap_or_else(error_response);
+    let mut response = result.unwrap_or_else(|error| error_response(error, exchange.error_page()));
     if exchange.is_last() {
         response
             .headers_mut()
@@ -335,8 +369,14 @@ fn redirect(scheme: Scheme, host: &str, uri: &Uri) -> Result<Response<Content>, 
         .map_err(|_| Error::BadRequest("the path contains control characters"))
 }
 
-fn error_response(error: Error) -> Response<Content> {
-    let mut response = text(error.status(), format!("{}: {error}\n", error.status()));
+fn error_response(error: Error, page: Option<Bytes>) -> Response<Content> {
+    let status = error.status();
+    let mut response = match page {
+        Some(page) if status.is_server_error() => {
+            own_response(status, "text/html; charset=utf-8", page)
+        }
+        Some(_) | None => text(status, format!("{status}: {error}\n")),
+    };
     let proxy_status = format!("shoal; error={}", error.kind())
         .try_into()
         .expect("error types are ASCII");
@@ -345,22 +385,31 @@ fn error_response(error: Error) -> Response<Content> {
 
     if matches!(
         error,
-        Error::TooManyRequests | Error::SiteBusy | Error::Unavailable
+        Error::TooManyRequests
+            | Error::TooManyLogins
+            | Error::SiteBusy
+            | Error::Unavailable
+            | Error::UsersMissing
     ) {
         headers.insert(RETRY_AFTER, HeaderValue::from_static("5"));
+    }
+    if error == Error::Unauthorized {
+        let challenge = r#"Basic realm="private", charset="UTF-8""#;
+        headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static(challenge));
     }
     response
 }
 
 fn text(status: StatusCode, text: String) -> Response<Content> {
-    let mut response = Response::new(Content::Text(text.into()));
+    own_response(status, "text/plain; charset=utf-8", text.into())
+}
+
+fn own_response(status: StatusCode, content_type: &'static str, body: Bytes) -> Response<Content> {
+    let mut response = Response::new(Content::Text(body));
     *response.status_mut() = status;
 
     let headers = response.headers_mut();
-    headers.insert(
-        CONTENT_TYPE,
-        HeaderValue::from_static("text/plain; charset=utf-8"),
-    );
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     response
 }

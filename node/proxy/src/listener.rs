@@ -18,6 +18,7 @@ use crate::canary::Outcome;
 use crate::canary::{self, CanaryChecks};
 use crate::config::Config;
 use crate::handshake::Accepted;
+use crate::request_log::{self, RequestBatch};
 use crate::router::Router;
 use crate::server;
 use crate::table::{Route, Scheme, Table};
@@ -56,6 +57,13 @@ impl Proxy {
             workers,
             canaries: Arc::default(),
         }
+    }
+
+    /// Returns the requests to the routes of `host` since a cursor, and records further ones for a while. Returns `None`
+    /// if too many names are being followed.
+    pub fn read_requests(&self, host: &str, after: Option<u64>) -> Option<RequestBatch> {
+        let log = &self.shared.request_log;
+        log.read(host, after, request_log::time_of_day(), Instant::now())
     }
 
     /// Replaces the table for all further requests and handshakes. No client connection is closed. Connections to

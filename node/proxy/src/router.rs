@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
+use bytes::Bytes;
 use hyper::header::HeaderValue;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::sign::CertifiedKey;
@@ -11,9 +12,11 @@ use tokio::time::Instant;
 
 use crate::balancer::{Upstream, UpstreamKey};
 use crate::budget::{Budget, Share};
-use crate::forwarded::TrustedProxies;
+use crate::forwarded::Networks;
 use crate::metrics::{Metrics, RouteMetrics};
-use crate::table::{Protocol, Route, Table};
+use crate::passwords::Users;
+use crate::table::{Access, Protocol, Route, Table};
+use crate::target;
 
 /// The limits of which each service has a share.
 pub(crate) struct Budgets {
@@ -38,11 +41,12 @@ pub(crate) struct Router {
     /// Keyed by service name.
     shares: HashMap<String, Shares>,
     restarting: BTreeSet<u128>,
+    stopping: BTreeSet<u128>,
     /// True if any route is cut off.
     is_cut_off: bool,
     pub(crate) interim_certificate: Option<Arc<CertifiedKey>>,
     pub(crate) challenges: BTreeMap<String, String>,
-    pub(crate) trusted_proxies: TrustedProxies,
+    pub(crate) trusted_proxies: Networks,
     pub(crate) proxy_protocol: bool,
     pub(crate) ignores_forwarded_host: bool,
 }
@@ -53,6 +57,8 @@ struct VirtualHost {
     /// Keyed by path prefix.
     routes: BTreeMap<String, Arc<ActiveRoute>>,
     prefix_length_max: usize,
+    /// True if a route with a prefix is private.
+    has_private_path: bool,
 }
 
 /// A route with the state that its requests need.
@@ -63,6 +69,10 @@ pub(crate) struct ActiveRoute {
     /// True while two versions run, or a backend is a canary.
     pub(crate) is_updating: bool,
     pub(crate) hsts: Option<HeaderValue>,
+    /// The clients that are admitted; `None` admits all.
+    pub(crate) allowed: Option<Networks>,
+    pub(crate) users: Option<Arc<Users>>,
+    pub(crate) error_page: Option<Bytes>,
     pub(crate) metrics: Arc<RouteMetrics>,
     /// Its service's share of the requests in flight.
     pub(crate) requests: Arc<Share>,
@@ -83,6 +93,8 @@ impl Router {
         let Table {
             routes,
             certificates,
+            users,
+            error_pages,
             challenges,
             trusted_proxies,
             proxy_protocol,
@@ -90,6 +102,7 @@ impl Router {
             interim_certificate,
             cut_off,
             restarting,
+            stopping,
         } = table;
         let mut router = Self {
             hosts: HashMap::new(),
@@ -97,10 +110,11 @@ impl Router {
             canaries: HashMap::new(),
             shares: HashMap::new(),
             restarting,
+            stopping,
             is_cut_off: cut_off,
             interim_certificate,
             challenges,
-            trusted_proxies: TrustedProxies::new(&trusted_proxies),
+            trusted_proxies: Networks::new(&trusted_proxies),
             proxy_protocol,
             ignores_forwarded_host,
         };
@@ -125,6 +139,11 @@ impl Router {
                 hsts: config
                     .hsts
                     .and_then(|age| format!("max-age={}", age.as_secs()).try_into().ok()),
+                allowed: config.access.networks.as_deref().map(Networks::new),
+                users: config.access.users.and_then(|id| users.get(&id).cloned()),
+                error_page: config
+                    .error_page
+                    .and_then(|id| error_pages.get(&id).cloned()),
                 metrics: metrics.route(&format!("{}{}", config.host, config.path), &config.service),
                 config,
             };
@@ -202,6 +221,7 @@ impl Router {
 
         let host = self.hosts.entry(route.host_key().to_owned()).or_default();
         host.certificate = certificate;
+        host.has_private_path |= route.is_private() && !route.config.path.is_empty();
         host.prefix_length_max = host.prefix_length_max.max(route.config.path.len());
         host.routes
             .entry(route.config.path.clone())
@@ -218,6 +238,9 @@ impl Router {
                 upstream.retired.cancel();
                 if next.restarting.contains(&upstream.endpoint.node) {
                     upstream.interrupted.cancel();
+                }
+                if next.stopping.contains(&upstream.endpoint.task) {
+                    upstream.record_stop();
                 }
             }
 
@@ -236,6 +259,28 @@ impl Router {
             .rev()
             .filter(|end| path.as_bytes().get(*end).is_none_or(|byte| *byte == b'/'))
             .find_map(|end| host.routes.get(&path[..end]))
+    }
+
+    /// Returns true if the application behind `chosen` may take `path` for that of another route, which is private.
+    /// Both often run the same program, so `//admin` would otherwise get past the password of `/admin`.
+    pub(crate) fn evades_private_route(
+        &self,
+        host: &str,
+        path: &str,
+        chosen: &Arc<ActiveRoute>,
+    ) -> bool {
+        let Some(host) = self.host(host).filter(|host| host.has_private_path) else {
+            return false;
+        };
+
+        let path = target::leniently(path);
+        let matching = host.routes.values().filter(|route| {
+            let rest = path.strip_prefix(&route.config.path.to_ascii_lowercase());
+            rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+        });
+        let meant =
+            matching.max_by_key(|route| (route.config.path.len(), Arc::ptr_eq(route, chosen)));
+        meant.is_some_and(|meant| meant.is_private() && !Arc::ptr_eq(meant, chosen))
     }
 
     /// Returns whether a route of `host` is cut off. For a host without routes, such as an address, the table decides.
@@ -288,6 +333,10 @@ impl ActiveRoute {
     pub(crate) fn old_backends(&self) -> impl Iterator<Item = &Arc<Upstream>> {
         let backends = self.upstreams.iter();
         backends.filter(|backend| !backend.is_canary() && !backend.is_suspect())
+    }
+
+    fn is_private(&self) -> bool {
+        self.config.access != Access::default()
     }
 
     fn host_key(&self) -> &str {

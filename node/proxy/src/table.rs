@@ -5,11 +5,14 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use rustls::sign::CertifiedKey;
 use serde::{Deserialize, Serialize};
 use shoal_balancer::Rollout;
 
-/// All settings that may change while the proxy runs. Keys are not serialized.
+use crate::passwords::Users;
+
+/// All settings that may change while the proxy runs. Keys, users and pages are not serialized.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Table {
     /// Of two routes with the same host and path, the first is served.
@@ -17,6 +20,12 @@ pub struct Table {
     /// Certificates, keyed by [`Route::host`].
     #[serde(skip)]
     pub certificates: BTreeMap<String, Arc<CertifiedKey>>,
+    /// Lists of users, keyed by [`Access::users`].
+    #[serde(skip)]
+    pub users: BTreeMap<u128, Arc<Users>>,
+    /// Error pages, keyed by [`Route::error_page`].
+    #[serde(skip)]
+    pub error_pages: BTreeMap<u128, Bytes>,
     /// The hosts whose HTTP-01 challenges the proxy responds to, each with the thumbprint of the ACME account.
     pub challenges: BTreeMap<String, String>,
     /// Proxies in front of this one, whose `X-Forwarded-*` headers are trusted: addresses with prefix lengths.
@@ -33,6 +42,8 @@ pub struct Table {
     /// The nodes that are about to close their connections. Upgraded connections and event streams, which never end by
     /// themselves, are closed when their backends on these nodes leave the table.
     pub restarting: BTreeSet<u128>,
+    /// The tasks that were told to stop. No request is to blame if they close its connection.
+    pub stopping: BTreeSet<u128>,
 }
 
 /// A host and a path prefix, and the backends that serve them.
@@ -66,6 +77,19 @@ pub struct Route {
     pub strip_prefix: bool,
     /// The path on which new tasks are probed, as they see it; `None` means the root.
     pub check: Option<String>,
+    pub access: Access,
+    /// The body of the proxy's own 502, 503 and 504. Without it, that is one line of text.
+    pub error_page: Option<u128>,
+}
+
+/// Who may visit a route. A visitor has to meet all conditions; the default has none.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Access {
+    /// The networks of the clients that are admitted: addresses with prefix lengths. `None` admits all.
+    pub networks: Option<Vec<(IpAddr, u8)>>,
+    /// Whether visitors have to log in. Nobody can while the table lacks the users.
+    pub needs_password: bool,
+    pub users: Option<u128>,
 }
 
 /// The protocol that the backends of a route speak.

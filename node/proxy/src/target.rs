@@ -7,6 +7,7 @@ use hyper::header::{CONNECTION, HOST, HeaderValue, TE};
 use hyper::http::request::Parts;
 use hyper::http::uri::PathAndQuery;
 use hyper::{Method, Request, Uri, Version};
+use percent_encoding::percent_decode_str;
 
 use crate::error::Error;
 use crate::table::Protocol;
@@ -97,6 +98,23 @@ pub(crate) fn has_parent_segment(path: &str) -> bool {
 fn has_literal_parent_segment(path: &str) -> bool {
     path.split(['/', '\\'])
         .any(|segment| segment.split(';').next() == Some(".."))
+}
+
+/// Returns a path as the most lenient application would read it: decoded, in lower case, and without empty segments,
+/// dot segments and parameters.
+pub(crate) fn leniently(path: &str) -> String {
+    let decoded = percent_decode_str(path)
+        .decode_utf8_lossy()
+        .to_ascii_lowercase();
+    let mut segments = Vec::new();
+    for segment in decoded.split(['/', '\\']) {
+        match segment.split(';').next().unwrap_or_default() {
+            "" | "." => {}
+            ".." => drop(segments.pop()),
+            name => segments.push(name),
+        }
+    }
+    format!("/{}", segments.join("/"))
 }
 
 /// Removes the prefix of a route from the path, and names it in `X-Forwarded-Prefix`.

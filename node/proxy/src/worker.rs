@@ -18,8 +18,10 @@ use crate::budget::Budget;
 use crate::config::{Config, Connector, Limits};
 use crate::connections::ConnectionTable;
 use crate::metrics::Metrics;
+use crate::passwords::Verifier;
 use crate::pool::Connection;
 use crate::quota::{RateLimiter, RequestQuota};
+use crate::request_log::RequestLog;
 use crate::router::{Budgets, Router};
 use crate::table::Protocol;
 use crate::tls;
@@ -42,6 +44,8 @@ pub(crate) struct Shared {
     pub(crate) requests: RequestQuota,
     pub(crate) handshakes: RateLimiter,
     pub(crate) resets: RateLimiter,
+    pub(crate) verifier: Verifier,
+    pub(crate) request_log: RequestLog,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) verdicts_changed: Notify,
 }
@@ -67,6 +71,8 @@ impl Shared {
             requests: RequestQuota::new(limits.requests),
             handshakes: RateLimiter::new(limits.handshakes_per_second, now),
             resets: RateLimiter::new(limits.resets_per_second, now),
+            verifier: Verifier::new(config.password_runtime.clone(), now),
+            request_log: RequestLog::new(now),
             metrics: config.metrics.clone(),
             verdicts_changed: Notify::new(),
         }

@@ -210,6 +210,10 @@ impl Exchange<'_> {
     }
 
     async fn self_check(&self) -> Result<Reply, Error> {
+        if self.call.uses_dns {
+            return Ok(Reply::Checked(Ok(())));
+        }
+
         let thumbprint = &self.registration()?.thumbprint;
         let outcome = self_check::run(&self.call.host, thumbprint).await;
         Ok(Reply::Checked(outcome))
@@ -262,11 +266,11 @@ impl Exchange<'_> {
         // Only the challenge shows why an order failed, or whether validation of a pending order has started.
         let order_error = order.state().error.clone();
         let mut authorizations = order.authorizations();
-        let authorization = authorizations.next().await.ok_or("authorization")??;
+        let mut authorization = authorizations.next().await.ok_or("authorization")??;
         let challenge = authorization
             .challenges
             .iter()
-            .find(|challenge| challenge.r#type == ChallengeType::Http01);
+            .find(|challenge| challenge.r#type == self.challenge_type());
 
         if is_invalid {
             let challenge_error = challenge.and_then(|challenge| challenge.error.clone());
@@ -278,7 +282,21 @@ impl Exchange<'_> {
         if is_started || authorization.status != AuthorizationStatus::Pending {
             return Ok(processing);
         }
-        Ok(Reply::Pending)
+
+        match authorization.challenge(ChallengeType::Dns01) {
+            Some(challenge) if self.call.uses_dns => Ok(Reply::NeedsRecord(
+                challenge.key_authorization().dns_value(),
+            )),
+            Some(_) | None => Ok(Reply::Pending),
+        }
+    }
+
+    fn challenge_type(&self) -> ChallengeType {
+        if self.call.uses_dns {
+            ChallengeType::Dns01
+        } else {
+            ChallengeType::Http01
+        }
     }
 
     /// Validates a chain from the CA, so that an unusable one does not replace a working certificate.
@@ -298,9 +316,19 @@ impl Exchange<'_> {
         let mut authorizations = order.authorizations();
         let mut authorization = authorizations.next().await.ok_or("authorization")??;
 
+        let name = if self.call.uses_dns {
+            "DNS-01"
+        } else {
+            "HTTP-01"
+        };
         let mut challenge = authorization
-            .challenge(ChallengeType::Http01)
-            .ok_or_else(|| refusal("rejectedIdentifier", "it offers no HTTP-01 challenge"))?;
+            .challenge(self.challenge_type())
+            .ok_or_else(|| {
+                refusal(
+                    "rejectedIdentifier",
+                    format!("it offers no {name} challenge"),
+                )
+            })?;
         challenge.set_ready().await?;
         Ok(Reply::Processing(self.retry_after()))
     }

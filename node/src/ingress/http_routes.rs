@@ -9,11 +9,12 @@ use std::time::Duration;
 use shoal_balancer::judge::Outcome;
 use shoal_control::network::http::table::{HttpTable, Upstream};
 use shoal_protocol::http::{
-    BackendProtocol, CheckRequest, CheckResult, HTTPS_PORT, HttpRoute, TlsMode,
+    BackendProtocol, CheckRequest, CheckResult, HTTPS_PORT, HttpRoute, NodeRequests, RouteRequest,
+    TlsMode,
 };
 use shoal_protocol::spec::{PublishedPort, Transport};
-use shoal_protocol::{NodeId, TaskId};
-use shoal_proxy::{Backend, Endpoint, Protocol, Route, Table};
+use shoal_protocol::{NodeId, ObjectId, TaskId};
+use shoal_proxy::{Access, Backend, Endpoint, LoggedRequest, Protocol, Route, Table};
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
@@ -25,7 +26,7 @@ use super::shutdown::Phase;
 use super::{IngressHandle, Shared, listener, memory};
 use crate::certificates::bundle::Bundle;
 
-/// Timeouts for the proxy's process to check a route, which has a shorter timeout of its own, and to send its metrics.
+/// Timeouts for the proxy's process to check a route, which has a shorter timeout of its own, and to send its metrics or requests.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(50);
 const METRICS_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long clients of port 443 wait in the backlog while a newly started daemon fetches its keys.
@@ -33,6 +34,15 @@ const KEYS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The certificates that an ingress node serves, by host name.
 pub type Certificates = BTreeMap<String, Arc<Bundle>>;
+
+/// The contents of the secrets and configs that an ingress node's routes name.
+#[derive(Clone, Default)]
+pub struct RouteFiles {
+    /// For each secret, the hash of each user's password.
+    pub users: BTreeMap<ObjectId, Arc<BTreeMap<String, String>>>,
+    /// For each config, its data.
+    pub error_pages: BTreeMap<ObjectId, Arc<Vec<u8>>>,
+}
 
 impl IngressHandle {
     /// Replaces the HTTP routes. Client connections stay open.
@@ -50,6 +60,11 @@ impl IngressHandle {
         self.shared.certificates.clone()
     }
 
+    /// Returns a sender that replaces the users and error pages.
+    pub fn route_files(&self) -> watch::Sender<RouteFiles> {
+        self.shared.route_files.clone()
+    }
+
     /// Returns a watch on what the proxy has observed about tasks.
     pub fn task_findings(&self) -> watch::Receiver<TaskFindings> {
         self.shared.task_findings.subscribe()
@@ -65,6 +80,29 @@ impl IngressHandle {
         let reply = timeout(METRICS_TIMEOUT, self.shared.proxy.ask(Query::Metrics)).await;
         if let Ok(Some(Reply::Metrics(snapshot))) = reply {
             self.shared.metrics.http.replace(snapshot);
+        }
+    }
+
+    /// Returns the requests to a host name since a cursor, or why they are not known.
+    pub async fn route_requests(
+        &self,
+        host: &str,
+        after: Option<u64>,
+    ) -> Result<NodeRequests, &'static str> {
+        if self.http.borrow().ports.is_empty() {
+            return Ok(NodeRequests::default());
+        }
+
+        let query = Query::Requests(host.to_owned(), after);
+        match timeout(METRICS_TIMEOUT, self.shared.proxy.ask(query)).await {
+            Ok(Some(Reply::Requests(Some(batch)))) => Ok(NodeRequests {
+                requests: batch.requests.into_iter().map(convert_request).collect(),
+                cursor: Some(batch.cursor),
+                has_gap: batch.has_gap,
+                ..NodeRequests::default()
+            }),
+            Ok(Some(Reply::Requests(None))) => Err("too many names are being followed"),
+            Ok(_) | Err(_) => Err("its HTTP proxy did not respond"),
         }
     }
 
@@ -114,7 +152,7 @@ impl Shared {
             self.proxy.started().await;
             match self.proxy.ask(Query::Check(Box::new(route.clone()))).await {
                 Some(Reply::Checked(result)) => return result.map_err(|cause| printable(&cause)),
-                Some(Reply::Done | Reply::Metrics(_)) => {
+                Some(Reply::Done | Reply::Metrics(_) | Reply::Requests(_)) => {
                     return Err("the HTTP proxy sent a wrong reply".to_owned());
                 }
                 None => tokio::task::yield_now().await,
@@ -123,7 +161,7 @@ impl Shared {
     }
 }
 
-/// Applies each new table and set of certificates, until the last handle of the ingress is dropped.
+/// Applies each new table, and each change of its certificates and files, until the last handle of the ingress is dropped.
 pub(super) async fn run(shared: Arc<Shared>) {
     let forwarder = shared.config.forwarders.acceptor(HTTPS_PORT);
     let _helpers = [
@@ -136,6 +174,7 @@ pub(super) async fn run(shared: Arc<Shared>) {
     let mut tables = shared.http.clone();
     let has_keys = watch::Sender::new(false);
     let mut certificates = shared.certificates.subscribe();
+    let mut files = shared.route_files.subscribe();
     let mut listeners: BTreeMap<u16, AbortOnDropHandle<()>> = BTreeMap::new();
 
     loop {
@@ -150,6 +189,7 @@ pub(super) async fn run(shared: Arc<Shared>) {
             desired.is_needed |= !table.ports.is_empty();
             desired.table = Arc::new(convert(&table, shared.config.node));
             desired.certificates = served;
+            desired.files = files.borrow_and_update().clone();
         });
         // Port 443 waits for this, so it must not be set before the proxy has the certificates.
         has_keys.send_replace(is_complete);
@@ -178,6 +218,7 @@ pub(super) async fn run(shared: Arc<Shared>) {
         let changed = tokio::select! {
             changed = tables.changed() => changed,
             changed = certificates.changed() => changed,
+            changed = files.changed() => changed,
         };
         if changed.is_err() {
             return;
@@ -231,7 +272,12 @@ fn convert(table: &HttpTable, here: NodeId) -> Table {
         ignores_forwarded_host: settings.ignore_forwarded_host,
         cut_off: table.is_node_cut_off(),
         restarting: table.restarting.iter().map(|node| node.0).collect(),
-        // The child adds the certificates.
+        stopping: routes
+            .iter()
+            .flat_map(|(_, upstream)| &upstream.stopping)
+            .map(|task| task.0)
+            .collect(),
+        // The child adds the certificates, users and error pages.
         ..Table::default()
     }
 }
@@ -269,5 +315,29 @@ fn convert_route(route: &HttpRoute, upstream: &Upstream, table: &HttpTable, here
         canonical: route.options.canonical.clone(),
         strip_prefix: route.options.strips_prefix,
         check: route.options.check.clone(),
+        access: Access {
+            networks: route.options.allow.clone(),
+            needs_password: route.options.users.is_some(),
+            users: file_id(route.options.users.as_ref(), &table.files.users),
+        },
+        error_page: file_id(route.options.error_page.as_ref(), &table.files.error_pages),
+    }
+}
+
+fn file_id(name: Option<&String>, ids: &BTreeMap<String, ObjectId>) -> Option<u128> {
+    ids.get(name?).map(|id| id.0)
+}
+
+fn convert_request(request: LoggedRequest) -> RouteRequest {
+    RouteRequest {
+        time_ns: request.time,
+        client: request.client.to_string(),
+        method: request.method,
+        target: request.target,
+        status: request.status,
+        bytes: request.bytes,
+        duration_ns: request.duration.as_nanos().try_into().unwrap_or(u64::MAX),
+        task: request.task.unwrap_or_default(),
+        error: request.error.unwrap_or_default(),
     }
 }

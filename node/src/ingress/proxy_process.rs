@@ -23,7 +23,7 @@ use tokio::sync::{oneshot, watch};
 
 use self::link::Link;
 use self::messages::{Query, Reply};
-use super::Certificates;
+use super::{Certificates, RouteFiles};
 
 mod broker;
 mod channel;
@@ -53,6 +53,7 @@ pub(super) struct Desired {
     pub(super) is_needed: bool,
     pub(super) table: Arc<Table>,
     pub(super) certificates: Certificates,
+    pub(super) files: RouteFiles,
     /// They stay open while the child restarts, so new visitors wait.
     listeners: BTreeMap<u16, Arc<TcpListener>>,
     pub(super) is_shutting_down: bool,

@@ -41,7 +41,7 @@ use shoal_protocol::docker_api::{
     ContainerStats, DiskSpace, JoinTokens, KnownVolume, PeerLink, RebalanceStatus, ServiceStates,
     StackReleases, TaskReachability,
 };
-use shoal_protocol::http::{CheckRequest, CheckResult, HttpRoute, RenewRequest};
+use shoal_protocol::http::{CheckRequest, CheckResult, HttpRoute, NodeRequests, RenewRequest};
 use shoal_protocol::lease::LeaseId;
 use shoal_protocol::object::Sealed;
 use shoal_protocol::settings::CERTIFICATE_DEFAULT;
@@ -571,7 +571,7 @@ impl LogsBackend for NodeBackend {
 
 #[async_trait]
 impl ShoalBackend for NodeBackend {
-    async fn check_certificates(&self, routes: &[HttpRoute]) -> Result<(), ApiError> {
+    async fn check_route_secrets(&self, routes: &[HttpRoute]) -> Result<(), ApiError> {
         Ok(super::https::check_secrets(&self.event_loop, routes).await?)
     }
 
@@ -583,6 +583,23 @@ impl ShoalBackend for NodeBackend {
                 .map(|root| root.chain.clone())
         })
         .await
+    }
+
+    async fn route_requests(
+        &self,
+        host: &str,
+        after: Option<u64>,
+    ) -> Result<NodeRequests, ApiError> {
+        let ingress = self
+            .event_loop
+            .read_member(|member| Ok(member.ingress.clone()));
+        let requests = ingress.await?.route_requests(host, after).await;
+        requests.map_err(ApiError::unavailable)
+    }
+
+    async fn lacks_quorum(&self) -> bool {
+        let has_quorum = self.read_control(|control, now| control.has_quorum(now.time));
+        matches!(has_quorum.await, Ok(false))
     }
 
     async fn refresh_http_metrics(&self) {

@@ -1,13 +1,14 @@
-//! Connects the certificates of HTTP routes to the event loop. Three tasks run alongside each membership: two on behalf
-//! of the holder of the catalog lease, and one that fetches this node's keys.
+//! Connects the certificates of HTTP routes to the event loop. Four tasks run alongside each membership: two on behalf
+//! of the holder of the catalog lease, one that fetches this node's keys, and one for the other files of its routes.
 
+use std::collections::BTreeSet;
 use std::fmt::Display;
 
 use shoal_control::core::AccessError;
 use shoal_control::network::http::maintenance;
-use shoal_control::network::http::table::authorize_key;
+use shoal_control::network::http::table::{authorize_key, authorize_users};
 use shoal_identity::Purpose;
-use shoal_protocol::http::{HttpRoute, RenewRequest, TlsMode};
+use shoal_protocol::http::{HttpRoute, RenewRequest, TlsMode, users};
 use shoal_protocol::object::Sealed;
 use shoal_protocol::write::WriteError;
 use shoal_protocol::{Key, Kind, NodeId, ObjectId};
@@ -21,6 +22,7 @@ use crate::certificates::keyring::Keyring;
 use crate::config::Config;
 
 mod issuance;
+mod route_files;
 mod site_keys;
 
 /// Upper bound on the attempts at a renewal that a user requested. After that, the error is returned.
@@ -35,10 +37,17 @@ pub(super) fn spawn(member: &Member, event_loop: &LoopHandle, config: &Config) {
         tables: member.ingress.http_tables(),
         served: member.ingress.certificates(),
     };
-    let tasks = futures::future::join3(
+    let files = route_files::Fetcher {
+        event_loop: event_loop.clone(),
+        transport: member.transport.clone(),
+        tables: member.ingress.http_tables(),
+        served: member.ingress.route_files(),
+    };
+    let tasks = futures::future::join4(
         issuance::Holder::new(member, event_loop).order(config.lets_encrypt),
         issuance::Holder::new(member, event_loop).maintain(),
         keys.run(),
+        files.run(),
     );
 
     let events = member.shells.events.clone();
@@ -51,7 +60,7 @@ pub(super) fn spawn(member: &Member, event_loop: &LoopHandle, config: &Config) {
     });
 }
 
-/// Checks the secrets that hold the certificates of these routes.
+/// Checks the secrets that hold the certificates and the users of these routes.
 pub(super) async fn check_secrets(
     event_loop: &LoopHandle,
     routes: &[HttpRoute],
@@ -62,19 +71,37 @@ pub(super) async fn check_secrets(
             continue;
         };
 
-        let wanted = name.clone();
-        let pem = event_loop
-            .read_member(move |member| {
-                member
-                    .secret_by_name(&wanted)
-                    .map_err(|error| WriteError::Invalid(error.to_string()))
-            })
-            .await?;
+        let pem = read_secret(event_loop, name.clone()).await?;
         check_bundle(&pem, routes).map_err(|error| {
             WriteError::Invalid(format!("failed to use secret {name} for TLS: {error}"))
         })?;
     }
+
+    let lists: BTreeSet<_> = routes
+        .iter()
+        .flat_map(|route| &route.options.users)
+        .collect();
+    for name in lists {
+        let file = read_secret(event_loop, name.clone()).await?;
+        users::parse(&file).map_err(|error| {
+            WriteError::Invalid(format!(
+                "failed to use secret {name} as a route's users: {error}"
+            ))
+        })?;
+    }
     Ok(())
+}
+
+async fn read_secret(
+    event_loop: &LoopHandle,
+    name: String,
+) -> Result<Zeroizing<Vec<u8>>, WriteError> {
+    let read = event_loop.read_member(move |member| {
+        member
+            .secret_by_name(&name)
+            .map_err(|error| WriteError::Invalid(error.to_string()))
+    });
+    read.await
 }
 
 /// Checks that a PEM bundle has a valid chain and covers the hosts of all routes.
@@ -133,6 +160,17 @@ impl Member {
         Ok(Zeroizing::new(
             [certificate.chain.as_bytes(), &key].concat(),
         ))
+    }
+
+    /// Returns the users of a route if the node may have them. The caller has authenticated `node`.
+    pub(super) fn route_users_for(
+        &self,
+        node: NodeId,
+        secret: ObjectId,
+    ) -> Result<Zeroizing<Vec<u8>>, AccessError> {
+        let table = self.ingress.http_tables().borrow().clone();
+        authorize_users(self.control.store(), &table, node, secret).map_err(not_yet)?;
+        self.open_secret(secret).map_err(not_yet)
     }
 
     fn keyring(&self) -> Result<Keyring, WriteError> {

@@ -29,11 +29,12 @@ const GET_BY_ANY_NODE: [&str; 5] = [
     "/shoal/stats",
     "/shoal/volumes",
 ];
-const GET_BY_MANAGERS: [&str; 5] = [
+const GET_BY_MANAGERS: [&str; 6] = [
     "/shoal/images",
     "/shoal/inventory",
     "/shoal/paths",
     "/shoal/problems",
+    "/shoal/routes/log",
     "/shoal/tagged",
 ];
 const POST_BY_ANY_NODE: [&str; 4] = [
@@ -112,7 +113,7 @@ async fn send_request(
 /// which it is the standby, and task logs (a worker only those of its own services). It may ask its standby for a
 /// replication cycle.
 ///
-/// A manager may also read this node's problems, list, load and pull images, manage volumes, and exec, attach or copy
+/// A manager may also read this node's problems and request log, list, load and pull images, manage volumes, and exec, attach or copy
 /// files in task containers, or connect to their ports.
 fn is_allowed_for_peer(method: &Method, path: &str, is_manager: bool) -> bool {
     let task_route = path

@@ -31,6 +31,8 @@ pub enum SecretKind {
     Credentials,
     /// The chain and private key of a site's certificate with this ID. An ingress node gets them without a task.
     SiteKey(Key, u128),
+    /// The data of a secret that a route names as its users. An ingress node gets it without a task.
+    RouteUsers(ObjectId),
 }
 
 /// A manager did not hand out a secret.

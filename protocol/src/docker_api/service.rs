@@ -36,6 +36,21 @@ pub struct Service {
     /// Number and time of the last run; `None` if the service is not a job.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub job_status: Option<JobStatus>,
+    /// shoal's own field; `None` if no task of a current replica was restarted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub restarts: Option<Restarts>,
+}
+
+/// How often the tasks of a service were restarted after they had ended.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct Restarts {
+    /// Number of restarts.
+    pub count: u64,
+    /// Time of the last one.
+    pub last_at: String,
+    /// Why that task had ended.
+    pub last_cause: String,
 }
 
 /// The published ports and virtual addresses of a service.

@@ -2,15 +2,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::net::IpAddr;
 use std::ops::Bound;
 use std::str::FromStr;
 use std::time::Duration;
 
+use super::settings::parse_range;
+use crate::Kind;
 use crate::object::NAME_CHARS_MAX;
 use crate::units::{Nanos, UnitError};
 
 /// Start of every label of a route.
 pub const PREFIX: &str = "shoal.http.";
+
+/// The options that restrict who may visit a route.
+pub const ACCESS_OPTIONS: [&str; 2] = ["allow", "users"];
 
 /// Upper bounds on a host name and on each part of it. Source: RFC 1035, 2.3.4.
 const HOST_BYTES_MAX: usize = 253;
@@ -51,6 +57,12 @@ pub struct RouteOptions {
     pub strips_prefix: bool,
     /// The path by which a release is judged, as tasks see it; `None` means the route's root.
     pub check: Option<String>,
+    /// The networks of the clients that are admitted, each with its prefix length; `None` admits all.
+    pub allow: Option<Vec<(IpAddr, u8)>>,
+    /// The secret with the users that are admitted; `None` asks for no password.
+    pub users: Option<String>,
+    /// The config that is the body of the proxy's own 502, 503 and 504.
+    pub error_page: Option<String>,
 }
 
 /// The source of a name's certificate.
@@ -59,6 +71,10 @@ pub enum TlsMode {
     /// The cluster's ACME directory.
     #[default]
     Auto,
+    /// The cluster's ACME directory, which validates the name by a DNS record.
+    Dns,
+    /// Like [`Self::Dns`], for the wildcard that covers the name. All names of one domain share that certificate.
+    Wildcard,
     /// The cluster's private CA.
     Internal,
     /// The secret of this name, which contains the chain and the key.
@@ -108,7 +124,7 @@ pub enum RouteError {
     NoNames(u16),
     /// A wildcard needs another source of certificates.
     #[error(
-        "ACME over HTTP cannot validate the wildcard {host}; set {PREFIX}{port}.tls to secret:NAME or internal"
+        "ACME over HTTP cannot validate the wildcard {host}; set {PREFIX}{port}.tls to dns, secret:NAME or internal"
     )]
     WildcardWithAcme {
         /// The name with the wildcard.
@@ -121,11 +137,13 @@ pub enum RouteError {
     Duplicate(String),
     /// No option has this name.
     #[error(
-        "'{0}' is not an option: expected tls, protocol, hsts, timeout, sticky, canonical, strip-prefix or check"
+        "'{0}' is not an option: expected tls, protocol, hsts, timeout, sticky, canonical, strip-prefix, check, allow, users or error-page"
     )]
     UnknownOption(String),
     /// The value of `tls` is unknown.
-    #[error("'{0}' is not a source of certificates: expected auto, internal, secret:NAME or off")]
+    #[error(
+        "'{0}' is not a source of certificates: expected auto, dns, wildcard, internal, secret:NAME or off"
+    )]
     Tls(String),
     /// The value of `protocol` is unknown.
     #[error("'{0}' is not a protocol: expected http, h2c or https")]
@@ -142,6 +160,12 @@ pub enum RouteError {
     /// The value of `check` is not a path.
     #[error("expected a path such as /health, not '{}'", .0.escape_debug())]
     Check(String),
+    /// An entry of `allow` is neither an address nor a network.
+    #[error("expected addresses or networks such as 192.0.2.7,2001:db8::/48, not '{}'", .0.escape_debug())]
+    Allow(String),
+    /// The value of `users` or `error-page` is not a name. It is not repeated, as it may be a password.
+    #[error("expected the name of a {0}, not its content or its path")]
+    FileName(&'static str),
     /// The value of `timeout` is zero.
     #[error("expected a timeout above 0, such as 5m")]
     ZeroTimeout,
@@ -286,25 +310,54 @@ fn is_path_segment(segment: &str) -> bool {
             .all(|byte| byte.is_ascii_alphanumeric() || b"-._~@+".contains(&byte))
 }
 
-/// Returns the names of the secrets that hold the certificates of these routes.
-pub fn secrets(labels: &Labels) -> impl Iterator<Item = &str> {
-    of_routes(labels).filter_map(|(label, value)| secret_of(label, value))
+/// Gives the routes of a spec that a rollback restores the restrictions that they have now. Otherwise undoing a bad
+/// version would open a site, or admit a user who was removed. Returns true if that changes a label.
+pub fn keep_access(restored: &mut Labels, current: &Labels) -> bool {
+    let current_routes = parse(current).unwrap_or_default();
+    let mut is_changed = false;
+    for route in parse(restored).unwrap_or_default() {
+        // A version may have changed its port, or its names.
+        let by_name = current_routes
+            .iter()
+            .find(|now| now.host == route.host && now.path == route.path);
+        let port_now = by_name.map_or(route.port, |now| now.port);
+
+        for option in ACCESS_OPTIONS {
+            if let Some(value) = current.get(&format!("{PREFIX}{port_now}.{option}")) {
+                let before =
+                    restored.insert(format!("{PREFIX}{}.{option}", route.port), value.clone());
+                is_changed |= before.as_ref() != Some(value);
+            }
+        }
+    }
+    is_changed
 }
 
-/// Renames each secret for which `rename` returns a new name.
-pub fn rename_secrets(labels: &mut Labels, rename: impl Fn(&str) -> Option<String>) {
+/// Returns the secrets and configs that these routes name: for certificates, users and error pages.
+pub fn files(labels: &Labels) -> impl Iterator<Item = (Kind, &str)> {
+    of_routes(labels).filter_map(|(label, value)| file_of(label, value))
+}
+
+/// Renames each secret or config for which `rename` returns a new name.
+pub fn rename_files(labels: &mut Labels, rename: impl Fn(Kind, &str) -> Option<String>) {
     for (label, value) in labels {
-        if let Some(name) = secret_of(label, value).and_then(&rename) {
-            *value = TlsMode::Secret(name).to_string();
+        if let Some((kind, old)) = file_of(label, value)
+            && let Some(new) = rename(kind, old)
+        {
+            value.replace_range(value.len() - old.len().., &new);
         }
     }
 }
 
-fn secret_of<'a>(label: &str, value: &'a str) -> Option<&'a str> {
-    if !label.starts_with(PREFIX) || !label.ends_with(".tls") {
-        return None;
+/// Returns the secret or config that a label names. The name is the end of the value.
+fn file_of<'a>(label: &str, value: &'a str) -> Option<(Kind, &'a str)> {
+    let (_, option) = label.strip_prefix(PREFIX)?.split_once('.')?;
+    match option {
+        "tls" => Some((Kind::Secret, value.strip_prefix("secret:")?)),
+        "users" => Some((Kind::Secret, value)),
+        "error-page" => Some((Kind::Config, value)),
+        _ => None,
     }
-    value.strip_prefix("secret:")
 }
 
 impl RouteOptions {
@@ -329,6 +382,9 @@ impl RouteOptions {
             }
             ("check", _) if is_request_target(value) => self.check = Some(value.to_owned()),
             ("check", _) => return Err(RouteError::Check(value.to_owned())),
+            ("allow", _) => self.allow = Some(parse_networks(value)?),
+            ("users", _) => self.users = Some(parse_file_name(value, "secret")?),
+            ("error-page", _) => self.error_page = Some(parse_file_name(value, "config")?),
             ("hsts", _) => self.hsts = Some(parse_duration(value)?),
             ("timeout", _) => {
                 let timeout = parse_duration(value)?;
@@ -343,9 +399,37 @@ impl RouteOptions {
     }
 }
 
+/// Parses a list that is separated by commas or spaces. An empty one is refused, as it is usually an unset variable.
+fn parse_networks(text: &str) -> Result<Vec<(IpAddr, u8)>, RouteError> {
+    let mut networks = Vec::new();
+    for entry in text.split(',').flat_map(str::split_whitespace) {
+        networks.push(parse_range(entry).ok_or_else(|| RouteError::Allow(entry.to_owned()))?);
+    }
+
+    if networks.is_empty() {
+        return Err(RouteError::Allow(text.to_owned()));
+    }
+    Ok(networks)
+}
+
+fn parse_file_name(text: &str, kind: &'static str) -> Result<String, RouteError> {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
+    if !(1..=NAME_CHARS_MAX).contains(&text.len()) || !text.bytes().all(is_allowed) {
+        return Err(RouteError::FileName(kind));
+    }
+    Ok(text.to_owned())
+}
+
 fn parse_duration(text: &str) -> Result<Duration, UnitError> {
     let Nanos(nanos) = text.parse()?;
     Ok(Duration::from_nanos(nanos))
+}
+
+impl TlsMode {
+    /// Returns true if the CA validates the name by a DNS record.
+    pub fn uses_dns(&self) -> bool {
+        matches!(self, Self::Dns | Self::Wildcard)
+    }
 }
 
 impl FromStr for TlsMode {
@@ -354,6 +438,8 @@ impl FromStr for TlsMode {
     fn from_str(text: &str) -> Result<Self, RouteError> {
         match (text, text.strip_prefix("secret:")) {
             ("auto", _) => Ok(Self::Auto),
+            ("dns", _) => Ok(Self::Dns),
+            ("wildcard", _) => Ok(Self::Wildcard),
             ("internal", _) => Ok(Self::Internal),
             ("off", _) => Ok(Self::Off),
             (_, Some(name)) if (1..=NAME_CHARS_MAX).contains(&name.len()) => {
@@ -368,6 +454,8 @@ impl fmt::Display for TlsMode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Auto => f.write_str("auto"),
+            Self::Dns => f.write_str("dns"),
+            Self::Wildcard => f.write_str("wildcard"),
             Self::Internal => f.write_str("internal"),
             Self::Secret(name) => write!(f, "secret:{name}"),
             Self::Off => f.write_str("off"),
@@ -381,13 +469,34 @@ mod tests {
 
     use super::*;
 
-    fn parsed(labels: &str) -> Result<Vec<HttpRoute>, RouteLabelError> {
-        let pairs = labels.split(';').filter_map(|pair| pair.split_once('='));
-        parse(
-            &pairs
-                .map(|(label, value)| (format!("{PREFIX}{label}"), value.to_owned()))
-                .collect(),
-        )
+    fn labels(text: &str) -> Labels {
+        let pairs = text.split(';').filter_map(|pair| pair.split_once('='));
+        pairs
+            .map(|(label, value)| (format!("{PREFIX}{label}"), value.to_owned()))
+            .collect()
+    }
+
+    fn parsed(text: &str) -> Result<Vec<HttpRoute>, RouteLabelError> {
+        parse(&labels(text))
+    }
+
+    #[test]
+    fn a_rollback_lifts_no_restriction() {
+        for (restored, current, want) in [
+            ("80=a.com", "80=a.com;80.users=new", "80=a.com;80.users=new"),
+            (
+                "80=a.com;80.users=old",
+                "81=a.com;81.users=new",
+                "80=a.com;80.users=new",
+            ),
+            ("80=a.com", "80=b.com;80.allow=::1", "80=a.com;80.allow=::1"),
+            ("80=a.com;80.users=old", "80=a.com", "80=a.com;80.users=old"),
+            ("80=a.com", "80=a.com;81=b.com;81.users=new", "80=a.com"),
+        ] {
+            let mut kept = labels(restored);
+            assert_eq!(keep_access(&mut kept, &labels(current)), want != restored);
+            assert_eq!(kept, labels(want));
+        }
     }
 
     #[test]
@@ -434,10 +543,31 @@ mod tests {
             ("80=a.com;80.check=health", "a path such as /health"),
             ("80=a.com;80.strip-prefix=/api", "true or false"),
             ("80=a.com;80.canonical=*.a.com", "one host name"),
+            ("80=a.com;80.allow=", "expected addresses or networks"),
+            ("80=a.com;80.allow=192.0.2.1,office", "not 'office'"),
+            ("80=a.com;80.users=ada:hunter2", "the name of a secret"),
+            ("80=a.com;80.error-page=./down.html", "the name of a config"),
         ] {
             let error = parsed(labels).unwrap_err().to_string();
             assert!(error.contains(remedy), "{labels}: {error}");
         }
+    }
+
+    #[test]
+    fn the_files_of_routes_are_listed_and_renamed_by_their_kind() {
+        let mut labels = labels("80=a.com;80.tls=secret:a;80.users=b;80.error-page=b");
+        rename_files(&mut labels, |kind, name| {
+            (kind == Kind::Secret).then(|| format!("shop_{name}"))
+        });
+
+        assert_eq!(
+            Vec::from_iter(files(&labels)),
+            [
+                (Kind::Config, "b"),
+                (Kind::Secret, "shop_a"),
+                (Kind::Secret, "shop_b")
+            ]
+        );
     }
 
     proptest! {

@@ -134,7 +134,8 @@ fn has_certificate_without_key(pem: &str) -> bool {
     pem.contains("-----BEGIN CERTIFICATE-----") && !pem.contains("PRIVATE KEY")
 }
 
-fn parse_range(text: &str) -> Option<(IpAddr, u8)> {
+/// Parses an address or a network into an address and a prefix length.
+pub(super) fn parse_range(text: &str) -> Option<(IpAddr, u8)> {
     let mut parts = text.splitn(2, '/');
     let address: IpAddr = parts.next()?.parse().ok()?;
     let bits = if address.is_ipv4() { 32 } else { 128 };

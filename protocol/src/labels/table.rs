@@ -252,8 +252,9 @@ pub const SCHEDULE_DEADLINE: Label = service(
 /// See [`crate::spec::schedule`].
 pub const ON: Label = service(
     "shoal.on",
-    Choice(&["front-doors"]),
-    "runs a job whenever [the healthy ingress nodes change](https.md#keep-dns-up-to-date)",
+    Choice(&["front-doors", "dns-challenge"]),
+    "runs a job whenever [the healthy ingress nodes change](https.md#keep-dns-up-to-date), or \
+     [a certificate needs a DNS record](https.md#wildcards-and-internal-names)",
 )
 .needing(feature(
     "a job that follows the ingress nodes",
@@ -271,6 +272,7 @@ pub const REBALANCE: Label = service(
 const STANDBYS: Feature = feature("a standby copy", Level::STANDBY);
 const SCHEDULES: Feature = feature("a schedule", Level::SCHEDULES);
 const ROUTES: Feature = feature("an HTTP route", Level::HTTP_ROUTES);
+const PRIVATE_ROUTES: Feature = feature("a private route", Level::PRIVATE_ROUTES);
 
 /// The label of a stack's lock.
 pub const LOCKED_BY: Label = internal(
@@ -307,7 +309,7 @@ pub const ALL: &[Label] = &[
     .needing(ROUTES),
     service(
         "shoal.http.PORT.tls",
-        Text("auto, internal, secret:NAME or off"),
+        Text("auto, dns, wildcard, internal, secret:NAME or off"),
         "the source of their certificates; auto by default",
     )
     .needing(ROUTES),
@@ -356,6 +358,24 @@ pub const ALL: &[Label] = &[
         "the path by which [a release](deployments.md) is judged, as its tasks see it; the route's root by default",
     )
     .needing(feature("a check path", Level::RELEASES)),
+    service(
+        "shoal.http.PORT.allow",
+        Text("comma-separated addresses and networks"),
+        "the only clients that [may visit](https.md#private-routes) these routes",
+    )
+    .needing(PRIVATE_ROUTES),
+    service(
+        "shoal.http.PORT.users",
+        Text("the name of a secret"),
+        "the users who [may visit](https.md#private-routes) these routes, as `htpasswd -B` writes them",
+    )
+    .needing(PRIVATE_ROUTES),
+    service(
+        "shoal.http.PORT.error-page",
+        Text("the name of a config"),
+        "the [page](https.md#error-page-and-maintenance) that visitors get when no task responds",
+    )
+    .needing(feature("an error page", Level::PRIVATE_ROUTES)),
     service(
         "shoal.publish.PORT",
         Text("an IP address"),

@@ -32,13 +32,19 @@ pub const LABELS: [&str; 4] = [SCHEDULE, ZONE, TIMEOUT, DEADLINE];
 /// Environment variable that tells tasks the time for which their run was scheduled.
 pub const TIME_VARIABLE: &str = "SHOAL_SCHEDULED_TIME";
 
-/// Label of a job that runs when the healthy ingress nodes change, instead of at fixed times.
+/// Label of a job that has a [`Trigger`] instead of fixed times.
 pub const ON: &str = table::ON.name;
 
-/// Environment variable with the ingress nodes' addresses for the tasks of such a job, separated by spaces.
+/// Environment variable with the ingress nodes' addresses for [`Trigger::IngressNodes`], separated by spaces.
 pub const INGRESS_NODES_VARIABLE: &str = "SHOAL_FRONT_DOORS";
 
-/// The default timeout of such a job. It is short, because a run that hangs delays the next change.
+/// Environment variable with the name of the TXT record for [`Trigger::DnsChallenge`].
+pub const DNS_NAME_VARIABLE: &str = "SHOAL_DNS_NAME";
+
+/// Environment variable with the text of that record.
+pub const DNS_VALUE_VARIABLE: &str = "SHOAL_DNS_VALUE";
+
+/// The default timeout of a job with a trigger. It is short, because a run that hangs delays the next change.
 const ON_TIMEOUT_DEFAULT: Duration = Duration::from_secs(300);
 
 /// Less than a day, so that a nightly run that hangs does not cause the next one to be skipped.
@@ -53,10 +59,28 @@ const EXPRESSION_BYTES_MAX: usize = 256;
 
 const SECOND_NANOS: u64 = 1_000_000_000;
 
+/// The event that starts the runs of a job without fixed times.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Trigger {
+    /// The healthy ingress nodes have changed.
+    IngressNodes,
+    /// A certificate needs a DNS record.
+    DnsChallenge,
+}
+
+/// Returns the trigger that a service's label [`ON`] names.
+pub fn trigger_of(spec: &ServiceSpec) -> Option<Trigger> {
+    match spec.labels.get(ON)?.as_str() {
+        "front-doors" => Some(Trigger::IngressNodes),
+        "dns-challenge" => Some(Trigger::DnsChallenge),
+        _ => None,
+    }
+}
+
 /// The times at which a job runs, and the limits of a run.
 #[derive(Debug, Clone)]
 pub struct Schedule {
-    /// `None` for a job that follows the ingress nodes.
+    /// `None` for a job with a [`Trigger`].
     cron: Option<Cron>,
     zone: TimeZone,
     /// Time after which a run is stopped; `None` means never.
@@ -70,7 +94,7 @@ impl Schedule {
     pub fn of(spec: &ServiceSpec) -> Result<Option<Self>, SpecError> {
         refuse_unknown_labels(spec)?;
         if table::ON.choice(&spec.labels)?.is_some() {
-            return Self::on_ingress_nodes(spec).map(Some);
+            return Self::on_trigger(spec).map(Some);
         }
         if let Some(expression) = spec.labels.get(SCHEDULE) {
             return Self::from_expression(spec, expression).map(Some);
@@ -120,7 +144,7 @@ impl Schedule {
         Ok(schedule)
     }
 
-    fn on_ingress_nodes(spec: &ServiceSpec) -> Result<Self, SpecError> {
+    fn on_trigger(spec: &ServiceSpec) -> Result<Self, SpecError> {
         if !spec.mode.is_job() {
             return Err(invalid(
                 ON,
@@ -140,11 +164,6 @@ impl Schedule {
             timeout: limit(&spec.labels, &table::SCHEDULE_TIMEOUT, ON_TIMEOUT_DEFAULT)?,
             deadline: None,
         })
-    }
-
-    /// Returns true if the job has no times, and runs when the healthy ingress nodes change.
-    pub fn follows_ingress_nodes(&self) -> bool {
-        self.cron.is_none()
     }
 
     /// Returns the first scheduled time after `time`.

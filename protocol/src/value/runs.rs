@@ -106,6 +106,7 @@ impl super::ServiceObject {
     /// Returns the number of trailing fields that are zero. Each encodes to one byte.
     pub(super) fn trailing_zero_fields(&self) -> usize {
         let unset = [
+            self.dns_challenge.is_none(),
             self.hold.is_none(),
             !self.skips_checks,
             self.ingress_nodes.is_empty(),

@@ -9,6 +9,7 @@ mod crowds;
 mod maintenance;
 mod manual;
 mod pebble;
+mod private;
 mod protocols;
 mod releases;
 mod site;

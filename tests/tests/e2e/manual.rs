@@ -40,6 +40,18 @@ fn databases_works_as_printed() -> Result<()> {
 
 #[test]
 #[ignore = "needs root and the tools that scripts/test manual installs"]
+fn debug_works_as_printed() -> Result<()> {
+    follow("debug")
+}
+
+#[test]
+#[ignore = "needs root and the tools that scripts/test manual installs"]
+fn environments_works_as_printed() -> Result<()> {
+    follow("environments")
+}
+
+#[test]
+#[ignore = "needs root and the tools that scripts/test manual installs"]
 fn django_works_as_printed() -> Result<()> {
     follow("django")
 }

@@ -1,6 +1,7 @@
 //! The labels of a service itself, as opposed to those of its containers.
 
-use shoal_protocol::http::labels::rename_secrets;
+use shoal_protocol::Kind;
+use shoal_protocol::http::labels::rename_files;
 use shoal_protocol::labels::{self, Place, ValueType};
 
 use super::{Context, Section};
@@ -25,9 +26,15 @@ pub(super) fn convert(context: &Context<'_>, key: &str, service: &Service) -> La
         }
     }
 
-    rename_secrets(&mut all, |secret| {
-        let is_defined = context.project.secrets.contains_key(secret);
-        is_defined.then(|| context.file_name(Section::Secrets, secret))
+    rename_files(&mut all, |kind, name| {
+        let (section, defined) = if kind == Kind::Secret {
+            (Section::Secrets, &context.project.secrets)
+        } else {
+            (Section::Configs, &context.project.configs)
+        };
+        defined
+            .contains_key(name)
+            .then(|| context.file_name(section, name))
     });
     all
 }

@@ -104,6 +104,14 @@ fn pretty(text: &mut String, service: &Service, networks: &[String]) -> std::fmt
         }
     }
     mode(text, spec.mode.kind())?;
+    if let Some(restarts) = &service.restarts {
+        let age = crate::time::ago(&restarts.last_at, crate::time::now_nanos());
+        writeln!(
+            text,
+            "Restarts:\t{}\n Last:\t\t{age}: {}",
+            restarts.count, restarts.last_cause
+        )?;
+    }
 
     if let Some(status) = &service.update_status {
         update_status(text, status)?;

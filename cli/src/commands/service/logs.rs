@@ -203,9 +203,10 @@ async fn read_source(
     items: &Sender<Item>,
 ) -> Result<(), CliError> {
     let path = format!(
-        "{}?follow={}&stdout=1&stderr=1&details=1&timestamps=1&tail={}&since={}",
+        "{}?follow={}&stdout=1&stderr=1&details=1&timestamps=1&ending={}&tail={}&since={}",
         source.path,
         u8::from(args.follow),
+        u8::from(!args.raw),
         args.tail,
         args.since.as_deref().unwrap_or("0")
     );

@@ -113,7 +113,7 @@ fn image(service: &StackService) -> &str {
 /// Returns the names of the networks, secrets, configs and storage that a spec refers to.
 fn used_names(spec: &ServiceSpec) -> Vec<&str> {
     let container = &spec.task_template.container_spec;
-    let mut names: Vec<&str> = labels::secrets(&spec.labels).collect();
+    let mut names: Vec<&str> = labels::files(&spec.labels).map(|(_, name)| name).collect();
     names.extend(spec.networks().iter().map(|network| &*network.target));
     names.extend(container.files().map(|file| file.name));
     names.extend(container.mounts.iter().map(|mount| &*mount.source));

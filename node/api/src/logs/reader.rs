@@ -13,7 +13,7 @@ use shoal_protocol::{NodeId, WallTime};
 use tokio::sync::Semaphore;
 
 use super::resume::{Cursor, ReadOutcome, Step, TaskStatus};
-use super::{FORWARDED, LogOptions};
+use super::{FORWARDED, LogOptions, ending};
 use crate::error::read_error_message;
 use crate::server::frames::{self, Frames};
 use crate::snapshot::TaskView;
@@ -21,6 +21,11 @@ use crate::{Api, ApiError};
 
 /// Timeout for another node to begin its response and, unless the output is followed, for each line.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Number of times, and the interval at which, a task is looked up after its followed output has ended. Its node reports
+/// the cause a moment later.
+const ENDING_POLLS_MAX: usize = 20;
+const ENDING_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A task's lines, prefixed with their details. An error is the reason why the stream broke off.
 pub(super) type Lines = BoxStream<'static, Result<LogLine, String>>;
@@ -65,6 +70,7 @@ pub(super) struct LogReader {
     group: Arc<ReaderGroup>,
     cursor: Cursor,
     state: State,
+    created: WallTime,
 }
 
 enum State {
@@ -90,6 +96,7 @@ impl LogReader {
     ) -> Self {
         let cursor = Cursor::new(options.query);
         Self {
+            created: api.backend.now(),
             api,
             me,
             task,
@@ -136,6 +143,13 @@ impl LogReader {
                             let lasted = Duration::from_nanos(now.0.saturating_sub(opened_at.0));
                             ReadOutcome::Interrupted { reason, lasted }
                         }
+                        Next::End if self.options.ending && self.options.stderr => {
+                            self.state = State::Idle(ReadOutcome::End);
+                            match self.ending().await {
+                                Some(line) => return Some(render(&line, self.options)),
+                                None => continue,
+                            }
+                        }
                         Next::End => ReadOutcome::End,
                     }
                 }
@@ -160,6 +174,20 @@ impl LogReader {
                 return Some(render(&missing, self.options));
             }
         }
+    }
+
+    /// Returns the line with the cause of the task's end, once all of its output has been read.
+    async fn ending(&mut self) -> Option<LogLine> {
+        for _ in 0..ENDING_POLLS_MAX {
+            if !self.options.query.follow || self.task.state().is_terminal() {
+                break;
+            }
+            tokio::time::sleep(ENDING_POLL_INTERVAL).await;
+            (_, self.task) = self.api.task(&self.task.task.id.to_string()).await.ok()?;
+        }
+
+        let (time, text) = ending::of_task(&self.task, self.options.query, self.created)?;
+        Some(own_line(&self.task, self.options, time, &text))
     }
 
     /// Takes the next step for a task whose output is not being read. Returns a message for the client, if there is
@@ -399,8 +427,7 @@ pub(super) fn render(line: &LogLine, options: LogOptions) -> Bytes {
     frames::frame(line.stream, &[time.as_bytes(), &line.bytes])
 }
 
-/// Returns a line that says that a part of a task's output is missing. It has details like any other line, because
-/// Docker's client fails without them.
+/// Returns a line that says that a part of a task's output is missing.
 pub(super) fn notice_line(
     task: &TaskView,
     options: LogOptions,
@@ -411,16 +438,19 @@ pub(super) fn notice_line(
         Some(node) => format!(" on node {node}"),
         None => String::new(),
     };
+    let text = format!("output of task {}{node} is missing: {reason}", task.task.id);
+    own_line(task, options, time, &text)
+}
+
+/// Returns a line of shoal's own. It has details like any other line, because Docker's client fails without them.
+fn own_line(task: &TaskView, options: LogOptions, time: WallTime, text: &str) -> LogLine {
     let details = if options.details {
         details(task)
     } else {
         String::new()
     };
 
-    let text = format!(
-        "{details}shoal: output of task {}{node} is missing: {reason}\n",
-        task.task.id
-    );
+    let text = format!("{details}shoal: {}\n", text.replace('\n', " "));
     LogLine {
         stream: LogStream::Stderr,
         time,

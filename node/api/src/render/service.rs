@@ -3,7 +3,7 @@
 use shoal_control::scheduling::schedule::is_suspended;
 use shoal_protocol::WallTime;
 use shoal_protocol::docker_api::{
-    Endpoint, JobStatus, ScheduleStatus, Service, ServiceStatus, UpdateStatus, Version,
+    Endpoint, JobStatus, Restarts, ScheduleStatus, Service, ServiceStatus, UpdateStatus, Version,
 };
 use shoal_protocol::spec::{EndpointSpec, ModeKind, ServiceSpec};
 use shoal_protocol::value::{Progress, Runs, UpdateState};
@@ -55,6 +55,11 @@ pub(crate) fn service(view: &ServiceView, extras: Extras) -> Service {
         update_status,
         service_status: extras.status.then(|| service_status(view)),
         job_status: view.spec.mode.is_job().then(|| job_status(view)),
+        restarts: view.restarts.as_ref().map(|restarts| Restarts {
+            count: restarts.count,
+            last_at: restarts.last.to_string(),
+            last_cause: restarts.cause.clone(),
+        }),
     }
 }
 

@@ -11,11 +11,12 @@ use std::time::{Duration, Instant};
 
 use axum::body::Body;
 use axum::extract::{Query, Request, State};
-use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
+use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use hyper::body::{Frame, SizeHint};
+use shoal_protocol::docker_api::NO_QUORUM;
 use tracing::Instrument;
 
 use super::api_version::{ApiVersion, max_version, split_version, strip_version};
@@ -36,6 +37,17 @@ const PATH_BYTES_MAX: usize = 256;
 
 /// Upper bound on the bytes kept of a plain text error; the rest is dropped.
 const ERROR_BYTES_MAX: usize = 4096;
+
+/// The lists that come from this node's copy of the replicated state.
+const LISTINGS: [&str; 7] = [
+    "/configs",
+    "/networks",
+    "/nodes",
+    "/secrets",
+    "/services",
+    "/shoal/routes",
+    "/tasks",
+];
 
 /// Passes a request to its handler. Everything that is logged for it, even by the event loop, carries its request ID.
 pub(crate) async fn handle(State(api): State<Api>, request: Request, next: Next) -> Response {
@@ -95,9 +107,15 @@ async fn respond(api: &Api, caller: &Caller, mut request: Request, next: Next) -
         let api_version = ApiVersion(version.to_owned());
         request.extensions_mut().insert(api_version);
     }
+    let is_listing = request.method() == Method::GET && LISTINGS.contains(&uri.path());
     *request.uri_mut() = uri;
 
-    let response = run_handler(api, request, next).await.into_response();
+    let mut response = run_handler(api, request, next).await.into_response();
+    if is_listing && response.status().is_success() && api.backend.lacks_quorum().await {
+        response
+            .headers_mut()
+            .insert(NO_QUORUM, HeaderValue::from_static("1"));
+    }
     text_error_to_json(response).await
 }
 

@@ -12,7 +12,7 @@ use crate::ApiError;
 /// segments.
 ///
 /// As in the whole API, secrets expose their names and labels, never their data. The tokens in `/swarm` are left out.
-const ALLOWED_PATHS: [&str; 50] = [
+const ALLOWED_PATHS: [&str; 51] = [
     "/",
     "/shoal/data",
     "/shoal/disks",
@@ -23,6 +23,7 @@ const ALLOWED_PATHS: [&str; 50] = [
     "/shoal/release/state",
     "/shoal/routes",
     "/shoal/routes/ca",
+    "/shoal/routes/log",
     "/shoal/services/*/logs",
     "/shoal/services/*/rebalance",
     "/shoal/stacks/*/releases",

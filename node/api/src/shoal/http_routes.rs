@@ -66,6 +66,6 @@ impl Api {
         if routes.is_empty() {
             return Ok(());
         }
-        self.backend.check_certificates(&routes).await
+        self.backend.check_route_secrets(&routes).await
     }
 }

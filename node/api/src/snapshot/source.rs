@@ -11,7 +11,7 @@ use shoal_protocol::object::{Kind, ObjectHead, network};
 use shoal_protocol::record::{Key, SlotName};
 use shoal_protocol::spec::{ModeKind, ServiceSpec};
 use shoal_protocol::token::Role;
-use shoal_protocol::value::{ServiceObject, Slot, SlotTask, TaskReport};
+use shoal_protocol::value::{Restarts, ServiceObject, Slot, SlotTask, TaskReport};
 use shoal_protocol::{NodeId, ObjectId, ServiceId, TaskState, codec};
 
 use super::{
@@ -118,6 +118,11 @@ impl Source<'_> {
             addresses: self.virtual_addresses(id),
             progress: self.store.progress(id).cloned(),
             counts,
+            restarts: self
+                .store
+                .slots(id)
+                .filter_map(|(_, slot)| slot.restarts.clone())
+                .reduce(Restarts::plus),
         })
     }
 

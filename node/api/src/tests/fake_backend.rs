@@ -1,7 +1,7 @@
 //! How the fake node answers the calls of the API.
 
 use sha2::{Digest, Sha256};
-use shoal_protocol::http::{CheckRequest, CheckResult};
+use shoal_protocol::http::{CheckRequest, CheckResult, NodeRequests};
 
 use super::*;
 
@@ -412,7 +412,15 @@ impl LogsBackend for FakeBackend {
 
 #[async_trait]
 impl ShoalBackend for FakeBackend {
-    async fn check_certificates(&self, _: &[HttpRoute]) -> Result<(), ApiError> {
+    async fn route_requests(&self, _: &str, _: Option<u64>) -> Result<NodeRequests, ApiError> {
+        Ok(NodeRequests::default())
+    }
+
+    async fn lacks_quorum(&self) -> bool {
+        false
+    }
+
+    async fn check_route_secrets(&self, _: &[HttpRoute]) -> Result<(), ApiError> {
         Ok(())
     }
 

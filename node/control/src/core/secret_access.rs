@@ -338,6 +338,7 @@ mod tests {
             runs: None,
             rebalance: None,
             ingress_nodes: Vec::new(),
+            dns_challenge: None,
             skips_checks: false,
             hold: None,
         };

@@ -17,7 +17,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use shoal_protocol::record::SlotName;
-use shoal_protocol::spec::schedule::{INGRESS_NODES_VARIABLE, TIME_VARIABLE};
+use shoal_protocol::spec::schedule::{
+    DNS_NAME_VARIABLE, DNS_VALUE_VARIABLE, INGRESS_NODES_VARIABLE, TIME_VARIABLE,
+};
 use shoal_protocol::spec::templates::TaskContext;
 use shoal_protocol::spec::{
     ModeKind, PortConfig, RestartCondition, ServiceSpec, SpecError, TaskTemplate, validate,
@@ -146,16 +148,23 @@ impl Desired {
         };
 
         Ok(match &object.runs {
-            Some(runs) => desired.of_run(runs.last, &object.ingress_nodes),
+            Some(runs) => desired.of_run(runs.last, object),
             None => desired,
         })
     }
 
     /// Returns the desired state of a scheduled job, whose tasks belong to its last run and not to its last change.
-    fn of_run(mut self, run: Option<Run>, ingress_nodes: &[std::net::IpAddr]) -> Self {
+    fn of_run(mut self, run: Option<Run>, job: &ServiceObject) -> Self {
         let template = &mut self.spec.task_template;
-        if !ingress_nodes.is_empty() {
-            let addresses: Vec<String> = ingress_nodes.iter().map(ToString::to_string).collect();
+        if let Some(challenge) = &job.dns_challenge {
+            template.container_spec.env.extend([
+                format!("{DNS_NAME_VARIABLE}={}", challenge.name),
+                format!("{DNS_VALUE_VARIABLE}={}", challenge.value),
+            ]);
+        }
+        if !job.ingress_nodes.is_empty() {
+            let addresses: Vec<String> =
+                job.ingress_nodes.iter().map(ToString::to_string).collect();
             let variable = format!("{INGRESS_NODES_VARIABLE}={}", addresses.join(" "));
             template.container_spec.env.push(variable);
         }
@@ -237,6 +246,8 @@ pub struct Input<'a> {
     pub guards: bool,
     /// True if all nodes can read [`Slot::reasons`] and [`Slot::passed`].
     pub records_decisions: bool,
+    /// True if all nodes can read [`Slot::restarts`].
+    pub counts_restarts: bool,
     /// The verdicts of ingress nodes; `None` unless new tasks are being judged by their responses.
     pub verdicts: Option<&'a Verdicts>,
     /// The other services that mount volumes of this one.

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use shoal_protocol::spec::schedule::{SCHEDULE, Schedule, TIMEOUT};
+use shoal_protocol::spec::schedule::{SCHEDULE, Schedule, TIMEOUT, Trigger, trigger_of};
 use shoal_protocol::spec::{ModeKind, ServiceSpec};
 use shoal_protocol::units::go_duration;
 use shoal_protocol::value::{Rewind, Run, RunFailure, Runs};
@@ -183,6 +183,8 @@ pub fn check(store: &Store, now: WallTime, findings: &mut Findings) {
     for (id, object, spec) in store.services() {
         let name = &spec.name;
         match &object.runs {
+            // Its failure is a problem of the route that needs the record, and ends with that route.
+            Some(_) if trigger_of(spec) == Some(Trigger::DnsChallenge) => {}
             Some(runs) => check_runs(id, spec, runs, now, findings),
             None if spec.labels.contains_key(SCHEDULE) => findings.note(format!(
                 "the label {SCHEDULE} of {name} has no effect until the service is updated after the upgrade to 0.3"

@@ -1,5 +1,6 @@
 //! Backends that come, go and fail.
 
+use std::io::ErrorKind;
 use std::time::Duration;
 
 use super::fixture::{Fixture, GET, NO_CONTENT, POST, REFUSING, SHORT, SILENT, route, soon, table};
@@ -72,7 +73,7 @@ async fn a_request_that_was_sent_is_repeated_once_if_it_is_safe_and_has_no_body(
         let (first_task, first_head, _) = fixture.backend().await;
         if attempts == 2 {
             let (task, head, _) = fixture.backend().await;
-            assert!(task != first_task && head == first_head);
+            assert!(task == first_task && head == first_head);
         }
         assert!(
             client
@@ -81,6 +82,46 @@ async fn a_request_that_was_sent_is_repeated_once_if_it_is_safe_and_has_no_body(
                 .contains("error=connection_terminated")
         );
         assert!(fixture.accepted.is_empty(), "{request}");
+    }
+}
+
+#[tokio::test]
+async fn a_request_that_may_have_ended_its_task_goes_to_no_other() {
+    let mut fixture = Fixture::new(route(&[1, 2]));
+    let mut client = fixture.client(GET).await;
+    let (task, _, backend) = fixture.backend().await;
+    fixture
+        .gone
+        .lock()
+        .insert(task, ErrorKind::ConnectionRefused);
+    fixture.proxy.apply(table(route(&[3 - task])));
+    drop(backend);
+
+    client.expect(502).await;
+    assert!(fixture.accepted.is_empty());
+}
+
+#[tokio::test]
+async fn a_request_leaves_a_task_that_was_stopped_or_whose_node_is_gone() {
+    for (is_stopped, error) in [
+        (true, ErrorKind::ConnectionRefused),
+        (false, ErrorKind::HostUnreachable),
+    ] {
+        let mut fixture = Fixture::new(route(&[1, 2]));
+        let mut client = fixture.client(GET).await;
+        let (task, _, backend) = fixture.backend().await;
+        fixture.gone.lock().insert(task, error);
+        if is_stopped {
+            let mut table = table(route(&[3 - task]));
+            table.stopping.insert(task);
+            fixture.proxy.apply(table);
+        }
+        drop(backend);
+
+        let (other, _, mut backend) = fixture.backend().await;
+        assert_eq!(other, 3 - task);
+        backend.send(NO_CONTENT).await;
+        client.expect(204).await;
     }
 }
 

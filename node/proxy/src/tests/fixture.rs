@@ -1,11 +1,13 @@
 //! A proxy on loopback whose connections to backends end in the test.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
 use tokio::net::TcpSocket;
@@ -76,6 +78,8 @@ pub(super) struct Fixture {
     /// The backends' ends of new connections, each with its task.
     pub(super) accepted: mpsc::UnboundedReceiver<(u128, Wire)>,
     pub(super) metrics: Arc<Metrics>,
+    /// The tasks that accept no further connections, each with the error for them.
+    pub(super) gone: Arc<Mutex<BTreeMap<u128, io::ErrorKind>>>,
     address: SocketAddr,
 }
 
@@ -92,9 +96,11 @@ impl Fixture {
 
         let (sender, accepted) = mpsc::unbounded_channel();
         let metrics = Arc::new(Metrics::default());
-        let connector = Arc::new(Pipes(sender));
+        let gone = Arc::<Mutex<_>>::default();
+        let connector = Arc::new(Pipes(sender, gone.clone()));
         let proxy = Proxy::new(Config {
             runtimes: vec![Handle::current()],
+            password_runtime: Handle::current(),
             connector,
             metrics: metrics.clone(),
             buffers: Budget::new(0, 1),
@@ -113,6 +119,7 @@ impl Fixture {
             listener,
             accepted,
             metrics,
+            gone,
             address,
         }
     }
@@ -149,11 +156,17 @@ impl Fixture {
     }
 }
 
-struct Pipes(mpsc::UnboundedSender<(u128, Wire)>);
+struct Pipes(
+    mpsc::UnboundedSender<(u128, Wire)>,
+    Arc<Mutex<BTreeMap<u128, io::ErrorKind>>>,
+);
 
 #[async_trait]
 impl Connector for Pipes {
     async fn connect(&self, endpoint: Endpoint, _: &Arc<Share>) -> io::Result<Box<dyn Stream>> {
+        if let Some(kind) = self.1.lock().get(&endpoint.task) {
+            return Err((*kind).into());
+        }
         match endpoint.task {
             REFUSING => Err(io::ErrorKind::ConnectionRefused.into()),
             SILENT => std::future::pending().await,

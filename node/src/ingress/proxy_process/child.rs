@@ -9,12 +9,13 @@ use std::pin::pin;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
+use bytes::Bytes;
 use rustls::sign::CertifiedKey;
 use shoal_containers::driver::Capacity;
 use shoal_protocol::http::HTTPS_PORT;
 use shoal_protocol::value::{FAILING_TASKS_MAX, VERDICTS_MAX, Verdict};
 use shoal_protocol::{NodeId, TaskId};
-use shoal_proxy::{Budget, Limits, Metrics, Proxy, Scheme, Table};
+use shoal_proxy::{Budget, Limits, Metrics, Proxy, Scheme, Table, Users};
 use tokio::io::AsyncWriteExt;
 use tokio::net::UnixStream;
 use tokio::net::unix::{ReadHalf, WriteHalf};
@@ -28,6 +29,7 @@ use super::confinement::Confinement;
 use super::connector::{Daemon, TaskConnector};
 use super::messages::{Order, PING_INTERVAL, Query, Reply, Report};
 use crate::certificates::bundle::Bundle;
+use crate::dedicated_runtime::DedicatedRuntime;
 use crate::ingress::memory::{self, Peak};
 use crate::ingress::tunnel::Refusal;
 use crate::ingress::{BUFFER_BUDGET_BYTES, Forwarders, TaskFindings, descriptors_max};
@@ -57,6 +59,8 @@ struct Child {
     daemon: Arc<Daemon>,
     forwarders: Forwarders,
     certificates: BTreeMap<String, Arc<CertifiedKey>>,
+    users: BTreeMap<u128, Arc<Users>>,
+    error_pages: BTreeMap<u128, Bytes>,
     distances: BTreeMap<NodeId, Duration>,
     listeners: BTreeMap<u16, DropGuard>,
     acceptors: TaskTracker,
@@ -76,7 +80,8 @@ pub fn run(node: NodeId) -> io::Result<()> {
         .enable_all()
         .build()?;
     let forwarders = Forwarders::with_threads(threads)?;
-    for thread in forwarders.runtimes() {
+    let passwords = DedicatedRuntime::start("passwords".to_owned())?;
+    for thread in forwarders.runtimes().iter().chain([passwords.runtime()]) {
         runtime.block_on(thread.spawn(async {}))?;
     }
     let missing = confinement.filter_calls();
@@ -88,6 +93,7 @@ pub fn run(node: NodeId) -> io::Result<()> {
     let metrics = Arc::<Metrics>::default();
     let proxy = Proxy::new(shoal_proxy::Config {
         runtimes: forwarders.runtimes(),
+        password_runtime: passwords.runtime().clone(),
         connector: Arc::new(TaskConnector::new(daemon.clone(), node)),
         metrics: metrics.clone(),
         limits,
@@ -99,6 +105,8 @@ pub fn run(node: NodeId) -> io::Result<()> {
         daemon,
         forwarders,
         certificates: BTreeMap::new(),
+        users: BTreeMap::new(),
+        error_pages: BTreeMap::new(),
         distances: BTreeMap::new(),
         listeners: BTreeMap::new(),
         acceptors: TaskTracker::new(),
@@ -148,9 +156,21 @@ impl Child {
                 let bundle = Bundle::parse(pem.as_bytes()).map_err(io::Error::other)?;
                 self.certificates.insert(host, bundle.certified);
             }
+            Order::Users { id, hashes: None } => drop(self.users.remove(&id.0)),
+            Order::Users {
+                id,
+                hashes: Some(hashes),
+            } => drop(self.users.insert(id.0, Arc::new(Users::new(hashes)))),
+            Order::ErrorPage { id, page: None } => drop(self.error_pages.remove(&id.0)),
+            Order::ErrorPage {
+                id,
+                page: Some(page),
+            } => drop(self.error_pages.insert(id.0, page.into())),
             Order::Table(table) => {
                 self.proxy.apply(Table {
                     certificates: self.certificates.clone(),
+                    users: self.users.clone(),
+                    error_pages: self.error_pages.clone(),
                     interim_certificate: INTERIM_CERTIFICATE.clone(),
                     ..*table
                 });
@@ -220,6 +240,7 @@ impl Child {
                 Query::Ping => Reply::Done,
                 Query::Metrics => Reply::Metrics(metrics.snapshot()),
                 Query::Check(route) => Reply::Checked(proxy.check(*route).await),
+                Query::Requests(host, after) => Reply::Requests(proxy.read_requests(&host, after)),
                 Query::Drain => {
                     acceptors.wait().await;
                     proxy.drained().await;

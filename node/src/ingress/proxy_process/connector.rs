@@ -123,7 +123,7 @@ impl Connector for TaskConnector {
             return open_tunnel(channel, endpoint).await;
         }
 
-        let (kind, socket, ticket) = self.daemon.connect(endpoint).await?;
+        let (kind, socket, ticket) = self.daemon.connect(endpoint).await.map_err(unreachable)?;
         let retired = ticket.retired.clone();
         let stream = guarded(UnixStream::from_std(socket.into())?, ticket);
         if kind == SocketKind::Tunnel {
@@ -141,8 +141,16 @@ async fn open_tunnel(mut channel: Channel, endpoint: Endpoint) -> io::Result<Box
     match tunnel::request(&mut channel, TaskId(endpoint.task), endpoint.address.port()).await {
         Ok(()) => Ok(Box::new(channel)),
         Err(TunnelError::Refused(refusal)) => Err(refused(refusal)),
-        Err(error) => Err(io::Error::other(error)),
+        Err(error) => Err(io::Error::new(io::ErrorKind::HostUnreachable, error)),
     }
+}
+
+/// Classifies a failure to get a stream to another node. Only a limit of this node says nothing about that one.
+fn unreachable(error: io::Error) -> io::Error {
+    if error.kind() == io::ErrorKind::QuotaExceeded {
+        return error;
+    }
+    io::Error::new(io::ErrorKind::HostUnreachable, error)
 }
 
 fn refused(refusal: Refusal) -> io::Error {

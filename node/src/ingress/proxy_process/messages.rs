@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use shoal_protocol::NodeId;
-use shoal_proxy::{Endpoint, MetricsSnapshot, Route, Table};
+use shoal_protocol::{NodeId, ObjectId};
+use shoal_proxy::{Endpoint, MetricsSnapshot, RequestBatch, Route, Table};
 
 use super::confinement::Layer;
 use crate::ingress::TaskFindings;
@@ -21,6 +21,16 @@ pub(super) enum Order {
     Key {
         host: String,
         pem: Option<String>,
+    },
+    /// Sets or removes the hash of each user's password in a list, from the next table on.
+    Users {
+        id: ObjectId,
+        hashes: Option<BTreeMap<String, String>>,
+    },
+    /// Sets or removes an error page, from the next table on.
+    ErrorPage {
+        id: ObjectId,
+        page: Option<Vec<u8>>,
     },
     Table(Box<Table>),
     /// The round-trip times to other nodes.
@@ -68,6 +78,8 @@ pub(in crate::ingress) enum Query {
     Metrics,
     /// Request the check path of a route.
     Check(Box<Route>),
+    /// Read the request log of a host name from a cursor.
+    Requests(String, Option<u64>),
     /// Stop accepting, and reply once the requests have finished.
     Drain,
 }
@@ -78,6 +90,8 @@ pub(in crate::ingress) enum Reply {
     Metrics(MetricsSnapshot),
     /// The status of the response, or why there was none.
     Checked(Result<u16, String>),
+    /// `None` if too many host names are being followed.
+    Requests(Option<RequestBatch>),
 }
 
 /// A message from the child.

@@ -108,6 +108,15 @@ async fn send_table(link: &Link, sent: &Desired, desired: &Desired) {
         let pem = bundle.map(|bundle| bundle.to_pem().to_string());
         link.send(Order::Key { host, pem }, None).await;
     }
+    for (id, hashes) in differences(&sent.files.users, &desired.files.users) {
+        let hashes = hashes.map(|hashes| BTreeMap::clone(hashes));
+        link.send(Order::Users { id, hashes }, None).await;
+    }
+    for (id, page) in differences(&sent.files.error_pages, &desired.files.error_pages) {
+        let page = page.map(|page| page.to_vec());
+        link.send(Order::ErrorPage { id, page }, None).await;
+    }
+
     let table = Arc::unwrap_or_clone(desired.table.clone());
     link.send(Order::Table(Box::new(table)), None).await;
 }

@@ -14,6 +14,7 @@ use shoal_protocol::{Key, TaskId};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
+use zeroize::Zeroizing;
 
 use crate::certificates::bundle::Bundle;
 use crate::certificates::key_cache::{self, Bundles};
@@ -24,10 +25,10 @@ use crate::transport::{SecretKind, TransportHandle};
 /// Upper bound on the keys that are fetched at once.
 const CONCURRENCY_MAX: usize = 8;
 /// Bounds on the backoff after a failure.
-const RETRY_MIN: Duration = Duration::from_millis(100);
-const RETRY_MAX: Duration = Duration::from_secs(5);
+pub(super) const RETRY_MIN: Duration = Duration::from_millis(100);
+pub(super) const RETRY_MAX: Duration = Duration::from_secs(5);
 /// Number of retries after which a failure is logged. The first ones are normal while links come up.
-const WARN_AFTER: u32 = 6;
+pub(super) const WARN_AFTER: u32 = 6;
 
 pub(super) struct Fetcher {
     pub(super) event_loop: LoopHandle,
@@ -100,29 +101,14 @@ impl Fetcher {
         result
     }
 
-    /// Returns a certificate with its key: decrypted locally if possible, or else by a random connected manager.
+    /// Returns a certificate with its key.
     async fn fetch(&self, site: Key, id: u128) -> io::Result<Bundle> {
-        let local = self.event_loop.read_member(move |member| {
-            Ok(member
-                .site_key_for(member.control.me(), site, id)
-                .map_err(|_| member.linked_managers()))
-        });
-
-        let pem = match local.await.map_err(io::Error::other)? {
-            Ok(pem) => pem,
-            Err(managers) => {
-                let manager = managers.choose(&mut rand::rng()).copied();
-                let manager = manager.ok_or_else(|| io::Error::other("no manager is connected"))?;
-                let request = self.transport.secret(
-                    manager,
-                    // A site's key belongs to no task, and the manager ignores this ID.
-                    TaskId::default(),
-                    SecretKind::SiteKey(site, id),
-                );
-                request.await.map_err(io::Error::other)?
-            }
-        };
-
+        let pem = decrypt(
+            &self.event_loop,
+            &self.transport,
+            SecretKind::SiteKey(site, id),
+        )
+        .await?;
         spawn_blocking(move || Bundle::parse(&pem))
             .await?
             .map_err(io::Error::other)
@@ -142,4 +128,28 @@ impl Fetcher {
         };
         spawn_blocking(move || key_cache::store(&data_dir, &cached)).await?
     }
+}
+
+/// Returns data that ingress nodes may have: decrypted locally if possible, or else by a random connected manager.
+pub(super) async fn decrypt(
+    event_loop: &LoopHandle,
+    transport: &TransportHandle,
+    what: SecretKind,
+) -> io::Result<Zeroizing<Vec<u8>>> {
+    // The data belongs to no task, so this ID is ignored.
+    let task = TaskId::default();
+    let local = event_loop.read_member(move |member| {
+        Ok(member
+            .decrypt_for_task(member.control.me(), task, what)
+            .map_err(|_| member.linked_managers()))
+    });
+    let managers = match local.await.map_err(io::Error::other)? {
+        Ok(data) => return Ok(data),
+        Err(managers) => managers,
+    };
+
+    let manager = managers.choose(&mut rand::rng()).copied();
+    let manager = manager.ok_or_else(|| io::Error::other("no manager is connected"))?;
+    let request = transport.secret(manager, task, what);
+    request.await.map_err(io::Error::other)
 }

@@ -77,6 +77,7 @@ impl Member {
             SecretKind::Secret(id) => self.secret_for(node, task, id),
             SecretKind::Credentials => self.credentials_for(node, task),
             SecretKind::SiteKey(site, id) => self.site_key_for(node, site, id),
+            SecretKind::RouteUsers(id) => self.route_users_for(node, id),
         }
     }
 

@@ -122,6 +122,7 @@ pub(super) fn is_drawn(write: &Write) -> bool {
         Write::AdvanceSchedule { .. }
         | Write::RunJob { .. }
         | Write::RunForIngressNodes { .. }
+        | Write::RunForDnsChallenge { .. }
         | Write::Release(_)
         | Write::Hold { .. }
         | Write::Stack { .. }

@@ -16,10 +16,10 @@ use shoal_control::state::store::Store;
 use shoal_control::status::findings::Findings;
 use shoal_protocol::http::{RenewRequest, RouteStatus};
 use shoal_protocol::lease::LeaseId;
-use shoal_protocol::value::ClusterObject;
+use shoal_protocol::value::{ClusterObject, Runs, ServiceObject};
 use shoal_protocol::write::Write;
 use shoal_protocol::{ServiceId, WallTime};
-use shoal_sim::{Options, Sim, Situation};
+use shoal_sim::{Options, Program, Sim, Situation};
 
 use crate::suite::assert_covered;
 
@@ -46,6 +46,10 @@ struct World {
 
 impl World {
     fn new(seed: u64, names: &str) -> Self {
+        Self::with_labels(seed, json!({"shoal.http.80": names}))
+    }
+
+    fn with_labels(seed: u64, labels: serde_json::Value) -> Self {
         let mut sim = Sim::new(Options::new(seed, 3));
         // One clock is a year ahead and one a month behind.
         sim.set_time_of_day(0, 24 * 365);
@@ -63,13 +67,45 @@ impl World {
         world.find_holder();
         world.use_directory("https://model.letsencrypt.test");
         let mut spec = shoal_sim::spec("web", 1, 0);
-        spec["Labels"] = json!({"shoal.http.80": names});
+        spec["Labels"] = labels;
         assert!(world.write(Write::CreateService {
             id: ServiceId(1),
             spec: spec.to_string(),
             credentials: None
         }));
         world
+    }
+
+    /// Returns a cluster whose two certificates need different texts in the same DNS record.
+    fn with_dns_job(seed: u64, program: Program) -> Self {
+        let names = "a.test,pr-1.a.test,pr-2.a.test";
+        let labels = json!({"shoal.http.80": names, "shoal.http.80.tls": "wildcard"});
+        let mut world = Self::with_labels(seed, labels);
+        world.create_dns_job(program);
+        world
+    }
+
+    fn create_dns_job(&mut self, program: Program) {
+        let spec = json!({"Name": "dns", "Labels": {"shoal.on": "dns-challenge"}, "Mode": {"ReplicatedJob": {}},
+            "TaskTemplate": {"ContainerSpec": {"Image": program.image()}}});
+        assert!(self.write(Write::CreateService {
+            id: ServiceId(2 + program as u128),
+            spec: spec.to_string(),
+            credentials: None
+        }));
+    }
+
+    fn dns_job(&self) -> Option<(ServiceId, &ServiceObject, &Runs)> {
+        let mut services = self.store().services();
+        services.find_map(|(id, job, _)| Some((id, job, job.runs.as_ref()?)))
+    }
+
+    /// Returns the text that the last run of the job has set, if it has succeeded.
+    fn dns_record(&self) -> Option<String> {
+        let (_, job, runs) = self.dns_job()?;
+        let challenge = job.dns_challenge.as_ref()?;
+        assert_eq!(challenge.name, "_acme-challenge.a.test");
+        (runs.active().is_none() && !runs.is_failing).then(|| challenge.value.clone())
     }
 
     fn use_directory(&mut self, url: &str) {
@@ -157,6 +193,14 @@ impl World {
             let mut machine = std::mem::take(&mut self.machine);
             let step = machine.next_step(self.store(), time);
             let dies = match step {
+                Step::Wait(_)
+                    if self
+                        .dns_job()
+                        .is_some_and(|(_, _, runs)| runs.active().is_some()) =>
+                {
+                    self.sim.run_for(Duration::from_secs(1));
+                    false
+                }
                 Step::Wait(pause) => {
                     self.skipped += pause
                         .min(end.since(self.now()))
@@ -175,6 +219,7 @@ impl World {
                     false
                 }
                 Step::Call(call) => {
+                    self.ca.record = self.dns_record();
                     let reply = self.ca.response(&call, self.now());
                     machine.handle_reply(*call, reply, self.store(), |_| false, time);
                     self.is_fatal_point()
@@ -219,6 +264,59 @@ fn a_name_gets_one_certificate_at_whichever_step_the_holder_dies() {
         );
     }
     println!("a holder died at each of {} points", undisturbed.points);
+}
+
+#[test]
+fn a_name_and_its_wildcard_take_turns_at_the_record_at_whichever_step_the_holder_dies() {
+    let mut undisturbed = World::with_dns_job(0, Program::Job);
+    undisturbed.run_for(HOUR);
+    assert_eq!(undisturbed.ca.orders.len(), 2);
+
+    for point in 1..=undisturbed.points {
+        let mut world = World::with_dns_job(point as u64, Program::Job);
+        world.fatal.insert(point);
+        world.run_for(HOUR);
+
+        let names =
+            BTreeSet::from_iter(world.ca.certificates.iter().map(|(_, name)| name.as_str()));
+        assert_eq!(names, ["*.a.test", "a.test"].into(), "point {point}");
+        assert!(
+            world.ca.certificates.len() == 2 && world.ca.orders.len() <= 3,
+            "point {point}"
+        );
+        assert!(
+            world
+                .routes()
+                .iter()
+                .all(|route| route.days_left == Some(89)),
+            "point {point}"
+        );
+    }
+}
+
+#[test]
+fn a_failing_or_missing_dns_job_is_a_problem_and_costs_no_order() {
+    let mut world = World::with_dns_job(0, Program::Crashing);
+    world.run_for(MINUTE * 20);
+    for route in world.routes() {
+        assert!(
+            route.problem.contains("job dns failed to set the record"),
+            "{route:?}"
+        );
+    }
+
+    let (id, ..) = world.dns_job().unwrap();
+    assert!(world.write(Write::RemoveService { id }));
+    world.run_for(MINUTE);
+    assert!(
+        world.routes()[0]
+            .problem
+            .contains("no job sets the DNS record")
+    );
+
+    world.create_dns_job(Program::Job);
+    world.run_for(MINUTE * 5);
+    assert_eq!((world.ca.orders.len(), world.ca.certificates.len()), (2, 2));
 }
 
 #[test]

@@ -1,7 +1,5 @@
 //! What applications need of a route: affinity, a proxy with middlewares behind it, and names that move.
 
-use std::fs;
-
 use anyhow::{Result, ensure};
 use serde_json::json;
 use shoal_tests::lab::IMAGE;
@@ -9,7 +7,7 @@ use shoal_tests::wait::wait_until;
 
 use super::changes::on_three_nodes;
 use super::manual;
-use super::site::Site;
+use super::site::{PYTHON, Site};
 use crate::WAIT;
 
 #[test]
@@ -40,29 +38,35 @@ fn socket_io_works_with_three_replicas_and_every_ingress_node_honours_the_cookie
 
 #[test]
 #[ignore = "needs root"]
-fn caddy_behind_the_ingress_node_adds_a_login() -> Result<()> {
+fn caddy_behind_the_ingress_node_compresses_and_hides_no_bad_release() -> Result<()> {
     on_three_nodes(|lab| {
         let site = Site {
             lab,
             name: "shop",
             node: 1,
         };
-        let hash = site
-            .run(site.command("caddy", "hash-password --plaintext sesame"))?
-            .success()?;
-        fs::write(site.file("users"), format!("ada {hash}"))?;
+        let file = manual::stack("Compression, caching, rewriting and single sign-on")?;
+        let deploy = |response: &str| {
+            let mut caddy = manual::with_programs();
+            caddy["entrypoint"] = "caddy run --config /etc/caddy/Caddyfile".into();
+            caddy["deploy"] =
+                json!({"labels": {"shoal.http.80": "shop.test", "shoal.http.80.tls": "internal"}});
+            let mut web = manual::with_programs();
+            let program = format!(
+                "import http.server as s\nclass H(s.BaseHTTPRequestHandler):\n def do_GET(h): h.send_error({response})\n\
+                 s.HTTPServer(('', 3000), H).serve_forever()"
+            );
+            web["entrypoint"] = json!([PYTHON, "-c", program]);
+            web["stop_signal"] = "SIGKILL".into();
+            let local = json!({"services": {"caddy": caddy, "web": web}}).to_string();
+            site.deploy_stack(&[&file, &local], "shop")
+        };
 
-        let file = manual::stack("Logins, compression, caching and rewriting")?;
-        let mut caddy = manual::with_programs();
-        caddy["entrypoint"] = "caddy run --config /etc/caddy/Caddyfile".into();
-        caddy["deploy"] =
-            json!({"labels": {"shoal.http.80": "shop.test", "shoal.http.80.tls": "internal"}});
-        let web = json!({"image": IMAGE, "environment": {"PORT": "3000"}});
-        let local = json!({"services": {"caddy": caddy, "web": web}}).to_string();
-        site.deploy_stack(&[&file, &local], "shop")?.success()?;
-
-        site.expect_soon("-k", "/", "HTTP/2 401")?;
-        site.expect_soon("-k -u ada:sesame", "/", "HTTP/2 200")
+        deploy("200, explain='text ' * 200")?.success()?;
+        site.expect_soon("-k --compressed", "/", "content-encoding: gzip")?;
+        let bad = deploy("500")?;
+        ensure!(bad.code == 1, "{}", bad.stderr);
+        site.expect_soon("-k", "/", "HTTP/2 200")
     })
 }
 

@@ -1,6 +1,7 @@
 //! Plans a rollback: the steps from the state of the cluster to the specs in a stack's rollback record.
 
 use shoal_protocol::docker_api::Service;
+use shoal_protocol::http::labels::keep_access;
 use shoal_protocol::spec::ServiceSpec;
 use shoal_protocol::value::UpdateState;
 
@@ -76,6 +77,12 @@ fn undo(previous: Previous, cluster: &Cluster, plan: &mut Plan) {
         return;
     }
 
+    if running.is_some_and(|running| keep_access(&mut spec.labels, &running.spec.labels)) {
+        plan.warnings.push(format!(
+            "the routes of {name} keep their present users and addresses; to change those, deploy"
+        ));
+    }
+
     let chosen = versions::successors(&spec, cluster);
     for ((kind, old), current) in &chosen {
         plan.warnings.push(format!(
@@ -98,7 +105,12 @@ fn service_step(mut spec: ServiceSpec, running: Option<&Service>) -> ServiceStep
     let changes = running
         .map(|running| differences(&running.spec, &spec))
         .unwrap_or_default();
-    let action = match running.map(|running| &running.previous_spec) {
+    let previous = running.map(|running| {
+        let mut previous = running.previous_spec.clone()?;
+        keep_access(&mut previous.labels, &running.spec.labels);
+        Some(previous)
+    });
+    let action = match &previous {
         None => Action::Create,
         Some(_) if changes.is_empty() => Action::Keep,
         // The daemon's own rollback follows the service's rollback policy, but can only restore its previous spec.

@@ -178,18 +178,18 @@ pub(crate) fn references(
     secrets.chain(configs)
 }
 
-/// Returns the IDs of the secrets and configs that a spec mounts or takes certificates from.
+/// Returns the IDs of the secrets and configs that a spec mounts, or that its routes name.
 pub(crate) fn used_ids<'a>(
     spec: &'a ServiceSpec,
     cluster: &'a Cluster,
 ) -> impl Iterator<Item = &'a str> {
-    let for_tls = labels::secrets(&spec.labels)
-        .filter_map(|name| Some(cluster.file(Kind::Secret, name)?.id.as_str()));
+    let of_routes = labels::files(&spec.labels)
+        .filter_map(|(kind, name)| Some(cluster.file(kind, name)?.id.as_str()));
     spec.task_template
         .container_spec
         .files()
         .map(|file| file.id)
-        .chain(for_tls)
+        .chain(of_routes)
 }
 
 /// Returns the current version of each secret or config that an earlier spec uses, and that was removed since.
@@ -198,7 +198,7 @@ pub(super) fn successors(spec: &ServiceSpec, cluster: &Cluster) -> Chosen {
     let mounted = spec.task_template.container_spec.files();
     let used = mounted
         .map(|file| (file.kind, file.name))
-        .chain(labels::secrets(&spec.labels).map(|name| (Kind::Secret, name)));
+        .chain(labels::files(&spec.labels));
 
     let mut chosen = Chosen::new();
     for (kind, name) in used.filter(|(kind, name)| cluster.file(*kind, name).is_none()) {
@@ -215,8 +215,8 @@ pub(super) fn successors(spec: &ServiceSpec, cluster: &Cluster) -> Chosen {
 
 /// Points a spec's references to the chosen versions.
 pub(super) fn resolve(spec: &mut ServiceSpec, chosen: &Chosen, cluster: &Cluster) {
-    labels::rename_secrets(&mut spec.labels, |name| {
-        chosen.get(&(Kind::Secret, name.to_owned())).cloned()
+    labels::rename_files(&mut spec.labels, |kind, name| {
+        chosen.get(&(kind, name.to_owned())).cloned()
     });
 
     for (kind, name, id) in references(spec) {

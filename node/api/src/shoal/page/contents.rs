@@ -556,11 +556,11 @@ fn usage_cells(html: &mut Html, usage: Option<&Usage>) {
     }
 }
 
-/// Renders labels, except those of a stack, which repeat what the page already shows.
+/// Renders labels, except those of a stack and of shoal, which repeat what the page already shows.
 fn labels(html: &mut Html, labels: &BTreeMap<String, String>) {
     let labels: Vec<_> = labels
         .iter()
-        .filter(|(key, _)| !key.starts_with("com.docker.stack."))
+        .filter(|(key, _)| !key.starts_with("com.docker.stack.") && !key.starts_with("shoal."))
         .collect();
     if labels.is_empty() {
         return;

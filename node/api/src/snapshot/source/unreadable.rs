@@ -65,6 +65,7 @@ impl Source<'_> {
             runs: None,
             rebalance: None,
             ingress_nodes: Vec::new(),
+            dns_challenge: None,
             skips_checks: false,
             hold: None,
         };

@@ -45,6 +45,7 @@ pub(crate) fn write_needs_space(write: &Write, store: &Store) -> bool {
         | Write::AdvanceSchedule { .. }
         | Write::RunJob { .. }
         | Write::RunForIngressNodes { .. }
+        | Write::RunForDnsChallenge { .. }
         | Write::Rebalance { .. }
         | Write::Hold { .. }
         | Write::RecordAlerts { .. }

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_protocol::docker_api::KnownError;
+use shoal_protocol::http::labels::keep_access;
 use shoal_protocol::object::Sealed;
 use shoal_protocol::spec::{Availability, NodeSpec, PortConfig, ServiceSpec};
 use shoal_protocol::token::Role;
@@ -179,6 +180,9 @@ pub fn plan_write(
         Write::RaiseLevel { to } => level::raise(*to, store, at),
         Write::AdvanceSchedule { id, now } => Ok(schedules::advance(*id, *now, store, is_down, at)),
         Write::RunJob { id } => schedules::run_now(*id, store, at),
+        Write::RunForDnsChallenge { id, challenge } => {
+            Ok(schedules::run_for_dns_challenge(*id, challenge, store, at))
+        }
         Write::RunForIngressNodes { id, addresses } => {
             Ok(schedules::run_for_ingress_nodes(*id, addresses, store, at))
         }
@@ -290,6 +294,7 @@ fn create_service(
         runs: None,
         rebalance: None,
         ingress_nodes: Vec::new(),
+        dns_challenge: None,
         skips_checks: false,
         hold: None,
     };
@@ -309,7 +314,7 @@ fn update_service(
         .service(id)
         .ok_or_else(|| missing_object(&Key::Service(id), "service", id, store))?;
     let json = if rollback {
-        rollback_target(id, current)?
+        &with_current_access(rollback_target(id, current)?, store.service_spec(id))?
     } else {
         json
     };
@@ -355,6 +360,7 @@ fn update_service(
         runs: None,
         rebalance: None,
         ingress_nodes: Vec::new(),
+        dns_challenge: None,
         skips_checks: update.is_some() && current.skips_checks,
         hold: None,
     };
@@ -375,6 +381,19 @@ fn rollback_target(id: ServiceId, current: &ServiceObject) -> Result<&str, Write
         text = format!("{text}: {why}");
     }
     Err(WriteError::Precondition(text))
+}
+
+/// Returns the JSON of a spec that is restored, with the restrictions that the routes of the `current` one have.
+fn with_current_access(json: &str, current: Option<&ServiceSpec>) -> Result<String, WriteError> {
+    let mut restored = read_service_spec(json)?;
+    if current.is_some_and(|current| keep_access(&mut restored.labels, &current.labels)) {
+        tracing::info!(
+            service = restored.name,
+            "keeping the restrictions of routes through a rollback"
+        );
+        return Ok(restored.to_json());
+    }
+    Ok(json.to_owned())
 }
 
 /// Refuses an update that changes the name or the mode of a service.

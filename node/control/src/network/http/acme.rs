@@ -20,11 +20,13 @@ use crate::state::store::Store;
 
 mod call;
 mod diagnosis;
+pub(super) mod dns_job;
 pub(super) mod limits;
 mod transition;
 
 pub use call::{Call, Failure, Operation, Reply, Unreachable};
 
+use dns_job::DnsJob;
 use limits::{HOUR, Usage};
 use transition::{MINUTE, Next, RENEWAL_INFO_INTERVAL, Transition};
 
@@ -54,6 +56,8 @@ pub struct Acme {
     timers: BTreeMap<Key, Timer>,
     /// The changes that the last reply caused.
     changes: Vec<TlsChange>,
+    /// The write that follows these changes. It is submitted once, as the next poll would cause it again.
+    write: Option<Write>,
     follow_up: Option<FollowUp>,
     /// The version of the record for which a call is in flight.
     version: Option<Stamp>,
@@ -97,6 +101,10 @@ impl Acme {
             return Step::Write(Write::UpdateTls {
                 changes: std::mem::take(&mut self.changes),
             });
+        }
+
+        if let Some(write) = self.write.take() {
+            return Step::Write(write);
         }
 
         // If the write failed, drop its follow-up and decide again from the stored records.
@@ -188,6 +196,7 @@ impl Acme {
         let mut transition = Transition {
             account,
             site,
+            uses_dns: call.uses_dns,
             store,
             is_down: &is_down,
             now: time,
@@ -224,6 +233,10 @@ impl Acme {
                     call: Call { operation, ..call },
                     are_changes_durable: self.changes.is_empty(),
                 });
+            }
+            Next::Write(write) => {
+                self.write = Some(*write);
+                self.schedule(call, Next::Poll(Duration::ZERO), now);
             }
             Next::Poll(at_least) | Next::Reconnect(at_least) => {
                 timer.until =
@@ -295,8 +308,19 @@ impl Acme {
         }
 
         let usage = Usage::new(store, &account.directory);
+        let job = DnsJob::find(store);
         let candidates = declared.sites(store).map(|(record, site)| {
-            let (rank, operation) = self.rank_site(record, &site, &usage, time, now);
+            let (mut rank, operation) = self.rank_site(record, &site, &usage, time, now);
+            if declared.dns_names.contains(&site.host) {
+                let for_job = match (&job, &operation) {
+                    (None, Operation::SelfCheck) => HOUR,
+                    (Some(job), Operation::Poll(_)) => {
+                        job.wait_of(record, &site, declared, store, time)
+                    }
+                    _ => Duration::ZERO,
+                };
+                rank.wait = rank.wait.max(for_job);
+            }
             (rank, record, site, operation)
         });
         let (rank, record, site, operation) = candidates
@@ -306,6 +330,7 @@ impl Acme {
         let call = Call {
             record,
             host: site.host.clone(),
+            uses_dns: declared.dns_names.contains(&site.host),
             ..account_call(settings, account, operation)
         };
         (rank.wait.max(account_wait), call)
@@ -374,6 +399,7 @@ fn account_call(settings: &AcmeSettings, account: &Account, operation: Operation
         registration: account.registration.clone(),
         record: Account::key_of(&account.directory),
         host: String::new(),
+        uses_dns: false,
         operation,
     }
 }

@@ -75,9 +75,20 @@ pub fn check_service(
         return Ok(warnings);
     }
 
+    if candidate
+        .routes
+        .iter()
+        .any(|route| route.options.tls.uses_dns())
+    {
+        let required = store
+            .level()
+            .require(Level::DNS_CHALLENGES, "a certificate by DNS");
+        required.map_err(|error| WriteError::Precondition(error.to_string()))?;
+    }
     candidate.check_unique()?;
+    candidate.check_wildcards()?;
     check_networks(spec, store)?;
-    check_secrets(spec, store)?;
+    check_files(spec, store)?;
     warnings.extend(candidate.find_unorderable());
     Ok(warnings)
 }
@@ -230,6 +241,30 @@ impl Candidate<'_> {
         Ok(())
     }
 
+    /// Refuses a route that shares a wildcard whose own route has another source of certificates.
+    fn check_wildcards(&self) -> Result<(), WriteError> {
+        let others = self.others.iter().map(|(_, route)| route);
+        let (by_dns, rest): (Vec<_>, Vec<_>) = others
+            .chain(&self.routes)
+            .partition(|route| route.options.tls.uses_dns());
+
+        let mut shared = BTreeMap::new();
+        for route in by_dns {
+            let name = declared::certificate_name(route);
+            shared.extend((name != route.host).then_some((name, &route.host)));
+        }
+        for route in rest {
+            let HttpRoute { host, options, .. } = route;
+            if let Some(sharer) = shared.get(host).filter(|_| options.tls != TlsMode::Off) {
+                return Err(WriteError::Conflict(format!(
+                    "{sharer} has tls=wildcard, but {host} has tls={}; set tls=dns for one of them",
+                    options.tls
+                )));
+            }
+        }
+        Ok(())
+    }
+
     fn route_in_use(&self, route: &HttpRoute, owner: ServiceId) -> WriteError {
         let stack = self.store.service_spec(owner).and_then(ServiceSpec::stack);
         let remedy = match (stack, self.spec.stack()) {
@@ -260,7 +295,7 @@ impl Candidate<'_> {
         let acme = declared::settings(self.store).acme;
         self.routes
             .iter()
-            .filter(|route| route.options.tls == TlsMode::Auto)
+            .filter(|route| route.options.tls == TlsMode::Auto || route.options.tls.uses_dns())
             .find_map(|route| declared::check_orderable(&route.host, acme.directory()).err())
     }
 
@@ -305,12 +340,16 @@ fn is_internal(network: &NetworkAttachment, store: &Store) -> bool {
     NetworkSpec::parse(&head.spec).is_ok_and(|spec| spec.internal)
 }
 
-fn check_secrets(spec: &ServiceSpec, store: &Store) -> Result<(), WriteError> {
-    let secrets = declared::secret_ids(store);
-    let missing = labels::secrets(&spec.labels).find(|name| !secrets.contains_key(name));
+/// Refuses a secret or config that a route names, and that does not exist.
+fn check_files(spec: &ServiceSpec, store: &Store) -> Result<(), WriteError> {
+    let mut files = labels::files(&spec.labels);
+    let missing = files.find(|(kind, name)| !declared::file_ids(*kind, store).contains_key(name));
     match missing {
-        Some(name) => Err(WriteError::Invalid(format!(
-            "secret not found: {name}; create it from the certificate and its key"
+        Some((Kind::Secret, name)) => Err(WriteError::Invalid(format!(
+            "secret not found: {name}; create it from the route's certificate and key, or from its users"
+        ))),
+        Some((_, name)) => Err(WriteError::Invalid(format!(
+            "config not found: {name}; create it from the route's error page"
         ))),
         None => Ok(()),
     }

@@ -33,8 +33,10 @@ const EXAMPLE_DOMAINS: [&str; 3] = ["example.com", "example.net", "example.org"]
 pub struct Declared {
     /// The routes with their services, ordered by host name and path.
     pub routes: Vec<(ServiceId, HttpRoute)>,
-    /// The issuer of each host name that is served by HTTPS.
+    /// The issuer of each name that needs a certificate: see [`certificate_name`].
     pub issuers: BTreeMap<String, Issuer>,
+    /// Those of these names that the CA validates by a DNS record.
+    pub dns_names: BTreeSet<String>,
     /// The cluster's settings; the defaults while there are no routes.
     pub settings: HttpSettings,
 }
@@ -64,17 +66,23 @@ impl Declared {
         routes.dedup_by(|(_, a), (_, b)| (&a.host, &a.path) == (&b.host, &b.path));
 
         let settings = settings(store);
-        let secrets = secret_ids(store);
+        let secrets = file_ids(Kind::Secret, store);
         let mut issuers = BTreeMap::new();
+        let mut dns_names = BTreeSet::new();
         for (_, route) in &routes {
-            if let Some(issuer) = issuer_for(&route.options.tls, &settings, &secrets, store) {
-                // While the routes of a name disagree, the one with the first path decides.
-                issuers.entry(route.host.clone()).or_insert(issuer);
+            let name = certificate_name(route);
+            // While the routes of a name disagree, the one with the first path decides.
+            if !issuers.contains_key(&name)
+                && let Some(issuer) = issuer_for(&route.options.tls, &settings, &secrets, store)
+            {
+                dns_names.extend(route.options.tls.uses_dns().then(|| name.clone()));
+                issuers.insert(name, issuer);
             }
         }
 
         Self {
             issuers,
+            dns_names,
             routes,
             settings,
         }
@@ -92,7 +100,32 @@ impl Declared {
         })
     }
 
-    /// Returns the certificate that is served for a host name, with the key of its record. After a change of issuer,
+    /// Returns the certificate that is served for a route, with the key of its record. After a change between a
+    /// certificate of its own and a wildcard, the former is served until the other is issued.
+    pub fn served_for<'a>(
+        &self,
+        route: &HttpRoute,
+        store: &'a Store,
+    ) -> Option<(Key, &'a Certificate)> {
+        let name = certificate_name(route);
+        let issuer = self
+            .issuers
+            .get(&name)
+            .filter(|_| route.options.tls != TlsMode::Off)?;
+        if let Some(served) = self.served(&name, store) {
+            return Some(served);
+        }
+
+        let former_name = match issuer {
+            Issuer::Acme(_) if name == route.host => wildcard_of(&route.host)?,
+            Issuer::Acme(_) => route.host.clone(),
+            Issuer::Internal(_) | Issuer::Secret(_) => return None,
+        };
+        let key = Site::key_of(&former_name, issuer);
+        Some((key, store.site(key)?.certificate.as_ref()?))
+    }
+
+    /// Returns the certificate that is served for a name, with the key of its record. After a change of issuer,
     /// the former issuer's certificate is served until the new one is issued. A staging certificate never replaces one
     /// that browsers may trust.
     pub fn served<'a>(&self, host: &str, store: &'a Store) -> Option<(Key, &'a Certificate)> {
@@ -119,6 +152,22 @@ impl Declared {
     }
 }
 
+/// Returns the name in the certificate of a route: its host, or the wildcard that it shares with others.
+pub(super) fn certificate_name(route: &HttpRoute) -> String {
+    if route.options.tls == TlsMode::Wildcard
+        && let Some(wildcard) = wildcard_of(&route.host)
+    {
+        return wildcard;
+    }
+    route.host.clone()
+}
+
+/// Returns the wildcard that covers a host name; `None` for a registered domain, as nobody gets `*.com`.
+pub(super) fn wildcard_of(host: &str) -> Option<String> {
+    let (_, parent) = host.split_once('.')?;
+    (domain(host) != host).then(|| format!("*.{parent}"))
+}
+
 /// Returns `None` for a route without TLS, or one whose secret does not exist.
 fn issuer_for(
     tls: &TlsMode,
@@ -127,7 +176,9 @@ fn issuer_for(
     store: &Store,
 ) -> Option<Issuer> {
     match tls {
-        TlsMode::Auto => Some(Issuer::Acme(settings.acme.directory().to_owned())),
+        TlsMode::Auto | TlsMode::Dns | TlsMode::Wildcard => {
+            Some(Issuer::Acme(settings.acme.directory().to_owned()))
+        }
         TlsMode::Internal => {
             let root = store.private_root().map_or(0, |root| root.id);
             Some(Issuer::Internal(root))
@@ -205,9 +256,10 @@ pub(super) fn settings(store: &Store) -> HttpSettings {
         .unwrap_or_default()
 }
 
-pub(super) fn secret_ids(store: &Store) -> BTreeMap<&str, ObjectId> {
+/// Returns the IDs of the secrets or of the configs, by name.
+pub(super) fn file_ids(kind: Kind, store: &Store) -> BTreeMap<&str, ObjectId> {
     store
-        .objects(Kind::Secret)
+        .objects(kind)
         .map(|(id, head, _)| (head.name.as_str(), id))
         .collect()
 }

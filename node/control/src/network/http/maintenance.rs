@@ -157,7 +157,9 @@ pub fn renew(request: &RenewRequest, store: &Store) -> Result<Option<Write>, Wri
     if !request.host.is_empty() {
         let (host, _) = labels::parse_name(&request.host).map_err(WriteError::invalid)?;
         let declared = Declared::new(store);
-        let Some((_, site)) = declared.sites(store).find(|(_, site)| site.host == host) else {
+        let route = declared.routes.iter().find(|(_, route)| route.host == host);
+        let name = route.map_or(host.clone(), |(_, route)| declared::certificate_name(route));
+        let Some((_, site)) = declared.sites(store).find(|(_, site)| site.host == name) else {
             return Err(WriteError::NotFound(format!(
                 "no route serves {host} by HTTPS; see 'shoal route ls'"
             )));

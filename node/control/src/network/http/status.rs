@@ -4,17 +4,19 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use shoal_protocol::http::{
-    HTTP_PORT, HTTPS_PORT, HttpRoute, INGRESS_NODE_LABEL, RouteStatus, TlsMode, labels,
+    HTTP_PORT, HTTPS_PORT, HttpRoute, INGRESS_NODE_LABEL, RouteStatus, labels,
 };
+use shoal_protocol::spec::schedule::ON;
 use shoal_protocol::spec::{PublishMode, ServiceSpec};
 use shoal_protocol::time::human_duration;
 use shoal_protocol::tls::{Certificate, Issuer, Site};
 use shoal_protocol::{Level, NodeId, ServiceId, TaskId, WallTime};
 
+use super::acme::dns_job::DnsJob;
 use super::acme::limits::{Usage, is_requested};
 use super::conflicts::{port_owners, port_owners_on};
 use super::declared::{
-    Declared, check_orderable, ingress_nodes, is_staging, ports_of, service_name,
+    Declared, certificate_name, check_orderable, ingress_nodes, is_staging, ports_of, service_name,
 };
 use super::table::{Upstream, with_upstreams};
 use crate::membership::view::Health;
@@ -49,6 +51,10 @@ pub fn check(
 
     let of_ports = port_problems(store);
     let failing = failing_tasks(store, &health);
+    // This is a problem long before the renewal that would fail.
+    let missing_job = DnsJob::find(store).is_none().then(|| {
+        format!("no job sets the DNS record for its certificate; deploy one with the label {ON}=dns-challenge")
+    });
     let mut warnings = BTreeMap::new();
     let mut statuses = Vec::new();
     for (service, route, upstream) in with_upstreams(&declared, store, None, &health) {
@@ -58,20 +64,18 @@ pub fn check(
             port,
             options,
         } = route;
-        let certificate = if options.tls == TlsMode::Off {
-            None
-        } else {
-            declared
-                .served(host, store)
-                .map(|(_, certificate)| certificate)
-        };
+        let site = sites.get(&certificate_name(route));
+        let certificate = declared
+            .served_for(route, store)
+            .map(|(_, certificate)| certificate);
 
         // Only the first problem along a request's path is shown: the port, the certificate, or the tasks.
         let of_port = ports_of(route)
             .iter()
             .find_map(|port| of_ports.get(port).cloned());
         let problem = of_port
-            .or_else(|| certificate_problem(sites.get(host)?, certificate, &usage, store, now))
+            .or_else(|| missing_job.clone().filter(|_| options.tls.uses_dns()))
+            .or_else(|| certificate_problem(site?, certificate, &usage, store, now))
             .or_else(|| task_problem(&upstream, &failing, store));
         if let Some(problem) = &problem {
             warnings.insert(host, problem.clone());
@@ -93,8 +97,7 @@ pub fn check(
             problem: problem
                 .or_else(|| lack_of_tasks(&upstream))
                 .unwrap_or_default(),
-            order_delay: sites
-                .get(host)
+            order_delay: site
                 .and_then(|site| order_delay(site, &usage, store, now))
                 .unwrap_or_default(),
         });

@@ -10,10 +10,10 @@ use shoal_protocol::spec::{OnNodeLoss, PublishMode, ServiceSpec, validate};
 use shoal_protocol::tls::{Certificate, Issuer};
 use shoal_protocol::token::Role;
 use shoal_protocol::value::SlotTask;
-use shoal_protocol::{Key, NodeId, ServiceId, TaskId, TaskState};
+use shoal_protocol::{Key, Kind, NodeId, ObjectId, ServiceId, TaskId, TaskState};
 
 use super::conflicts::{port_owners, port_owners_on};
-use super::declared::{Declared, ingress_nodes, ports_of, routes_of};
+use super::declared::{Declared, file_ids, ingress_nodes, ports_of, routes_of, wildcard_of};
 use super::isolation::{Isolation, is_lost, without_database};
 use super::rollout;
 use crate::membership::view::Health;
@@ -31,6 +31,8 @@ pub struct HttpTable {
     pub ports: BTreeSet<u16>,
     /// The certificates that the node needs.
     pub keys: SiteKeys,
+    /// The users and error pages that the node needs.
+    pub files: RouteFileIds,
     /// For each host name with `tls=auto`, the account thumbprint for responses to its challenges.
     pub challenges: BTreeMap<String, String>,
     /// The cluster's settings.
@@ -53,6 +55,15 @@ pub struct SiteKeys {
     pub are_cached: bool,
 }
 
+/// The IDs of the secrets and configs that routes name, by name. One that this node does not know yet is absent.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RouteFileIds {
+    /// The secrets with users.
+    pub users: BTreeMap<String, ObjectId>,
+    /// The configs with error pages.
+    pub error_pages: BTreeMap<String, ObjectId>,
+}
+
 /// The tasks behind the routes to one port of a service.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Upstream {
@@ -70,6 +81,8 @@ pub struct Upstream {
     pub not_listening: Option<String>,
     /// The roles of the healthy tasks in an update. Empty if no update is in progress.
     pub rollouts: BTreeMap<TaskId, Rollout>,
+    /// The tasks that still run, but were told to stop.
+    pub stopping: BTreeSet<TaskId>,
 }
 
 impl Upstream {
@@ -139,10 +152,12 @@ pub fn http_table(
         ports.remove(&port);
     }
 
+    let files = route_files(&routes, store);
     HttpTable {
         routes,
         ports,
         keys: site_keys(&declared, store, me),
+        files,
         challenges: challenges(&declared, store),
         settings: declared.settings,
         restarting: store
@@ -159,9 +174,11 @@ pub fn http_table(
 
 fn site_keys(declared: &Declared, store: &Store, me: NodeId) -> SiteKeys {
     let mut wanted = BTreeMap::new();
-    for host in declared.issuers.keys() {
-        if let Some((key, certificate)) = declared.served(host, store) {
-            wanted.insert(host.clone(), (key, certificate.id));
+    for (_, route) in &declared.routes {
+        if !wanted.contains_key(&route.host)
+            && let Some((key, certificate)) = declared.served_for(route, store)
+        {
+            wanted.insert(route.host.clone(), (key, certificate.id));
         }
     }
 
@@ -175,6 +192,28 @@ fn site_keys(declared: &Declared, store: &Store, me: NodeId) -> SiteKeys {
     SiteKeys { wanted, are_cached }
 }
 
+fn route_files(routes: &[(HttpRoute, Arc<Upstream>)], store: &Store) -> RouteFileIds {
+    let options = || routes.iter().map(|(route, _)| &route.options);
+    let users = options().filter_map(|options| options.users.as_deref());
+    let error_pages = options().filter_map(|options| options.error_page.as_deref());
+    RouteFileIds {
+        users: ids_of(Kind::Secret, &users.collect(), store),
+        error_pages: ids_of(Kind::Config, &error_pages.collect(), store),
+    }
+}
+
+fn ids_of(kind: Kind, names: &BTreeSet<&str>, store: &Store) -> BTreeMap<String, ObjectId> {
+    if names.is_empty() {
+        return BTreeMap::new();
+    }
+
+    let mut ids = file_ids(kind, store);
+    ids.retain(|name, _| names.contains(name));
+    ids.into_iter()
+        .map(|(name, id)| (name.to_owned(), id))
+        .collect()
+}
+
 /// Returns the account's thumbprint for each name that is ordered by ACME; nothing until the account is registered.
 fn challenges(declared: &Declared, store: &Store) -> BTreeMap<String, String> {
     let account = store.acme_account(declared.settings.acme.directory());
@@ -185,7 +224,9 @@ fn challenges(declared: &Declared, store: &Store) -> BTreeMap<String, String> {
     declared
         .issuers
         .iter()
-        .filter(|(_, issuer)| matches!(issuer, Issuer::Acme(_)))
+        .filter(|(host, issuer)| {
+            matches!(issuer, Issuer::Acme(_)) && !declared.dns_names.contains(*host)
+        })
         .map(|(host, _)| (host.clone(), registration.thumbprint.clone()))
         .collect()
 }
@@ -209,7 +250,7 @@ pub(crate) fn routed_ports(
         .collect()
 }
 
-/// Why a node is denied a private key. Either cause may disappear as records arrive.
+/// Why a node is denied a private key or a list of users. Each cause may disappear as records arrive.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum KeyAccessError {
     /// The node with this name is not an ingress node.
@@ -218,6 +259,28 @@ pub enum KeyAccessError {
     /// No site with a route has this certificate.
     #[error("the certificate has not arrived yet, or was replaced")]
     NoCertificate,
+    /// No route has this secret as its users.
+    #[error("no route has these users")]
+    NoRoute,
+}
+
+/// Succeeds if `node` may read a secret as the users of a route in `table`. The caller must take `node` from an
+/// authenticated connection.
+pub fn authorize_users(
+    store: &Store,
+    table: &HttpTable,
+    node: NodeId,
+    secret: ObjectId,
+) -> Result<(), KeyAccessError> {
+    if !ingress_nodes(store).contains(&node) {
+        return Err(KeyAccessError::NoIngressNode(store.hostname_or_id(node)));
+    }
+
+    let files = route_files(&table.routes, store);
+    if files.users.values().all(|id| *id != secret) {
+        return Err(KeyAccessError::NoRoute);
+    }
+    Ok(())
 }
 
 /// Returns a certificate if `node` may have its private key. Only ingress nodes get keys, and only for sites with a
@@ -234,10 +297,11 @@ pub fn authorize_key<'a>(
     }
 
     let site = store.site(site).ok_or(KeyAccessError::NoCertificate)?;
-    let has_route = table
-        .routes
-        .binary_search_by(|(route, _)| route.host.cmp(&site.host))
-        .is_ok();
+    let mut hosts = table.routes.iter().map(|(route, _)| &route.host);
+    let has_route = hosts.any(|host| {
+        *host == site.host
+            || site.host.starts_with('*') && wildcard_of(host).as_ref() == Some(&site.host)
+    });
     match &site.certificate {
         Some(certificate) if has_route && certificate.id == id => Ok(certificate),
         Some(_) | None => Err(KeyAccessError::NoCertificate),
@@ -315,6 +379,9 @@ fn upstream(
         upstream.has_lost_tasks |= started
             .filter_map(|task| task.node)
             .any(|node| is_lost(health(node)));
+
+        let stopping = slot.tasks.iter().filter(|task| is_stopping(task, store));
+        upstream.stopping.extend(stopping.map(|task| task.id));
     }
 
     if upstream.healthy == 0 {
@@ -323,6 +390,15 @@ fn upstream(
         upstream.rollouts = rollout::of_service(id, &endpoints, store, me, health);
     }
     Some(upstream)
+}
+
+/// Returns true for a task that was told to stop while it was healthy, and has not ended yet.
+fn is_stopping(task: &SlotTask, store: &Store) -> bool {
+    task.desired > TaskState::Running
+        && task
+            .node
+            .and_then(|node| store.report(node, task.id))
+            .is_some_and(|report| report.state == TaskState::Running && report.address.is_some())
 }
 
 /// Returns the route's port in the previous spec, if the task does not run the current spec yet. This lets an update

@@ -77,6 +77,7 @@ impl Stored<'_> {
             waits_for_data,
             remembers_homes: store.level() >= Level::REMEMBERED_DATA,
             guards: store.level() >= Level::GUARDED_UPDATES,
+            counts_restarts: store.level() >= Level::COUNTED_RESTARTS,
             records_decisions: store.level() >= Level::RECORDED_DECISIONS,
             verdicts: verdicts.as_ref(),
             sharers: &sharers,
@@ -96,6 +97,7 @@ impl Stored<'_> {
             home: slot.home,
             reasons: slot.reasons.clone(),
             passed: slot.passed,
+            restarts: slot.restarts.clone(),
         }
     }
 }

@@ -123,6 +123,7 @@ impl World {
             runs: None,
             rebalance: None,
             ingress_nodes: Vec::new(),
+            dns_challenge: None,
             skips_checks: false,
             hold: None,
             ports: ServiceSpec::read(spec).unwrap().endpoint_spec.ports.clone(),
@@ -158,6 +159,7 @@ impl World {
             remembers_homes: true,
             guards: true,
             records_decisions: true,
+            counts_restarts: true,
             verdicts: self.verdicts.as_ref(),
             sharers: &self.sharers,
             now: self.now,
@@ -449,6 +451,22 @@ fn scaling_down_removes_slots_that_do_not_run_first() {
         [1, 2, 3],
         "the lowest free number is used again"
     );
+}
+
+#[test]
+fn restarts_are_counted_beyond_the_history_and_updates_are_not() {
+    let mut world = World::new(1, &spec(1, "a", ""));
+    world.history = 1;
+    world.settle();
+    for _ in 0..4 {
+        world.end(1, TaskState::Failed, "task: out of memory");
+        world.settle_and_wait(3);
+    }
+    world.set(&spec(1, "b", ""));
+    world.settle_and_wait(3);
+
+    let restarts = world.slots[&SlotName::Replica(1)].restarts.clone().unwrap();
+    assert_eq!((restarts.count, &*restarts.cause), (4, "out of memory"));
 }
 
 #[test]

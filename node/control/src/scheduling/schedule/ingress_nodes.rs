@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use shoal_protocol::http::{HTTP_PORT, HTTPS_PORT};
-use shoal_protocol::spec::schedule::ON;
+use shoal_protocol::spec::schedule::{self, trigger_of};
 use shoal_protocol::value::UnfitnessKind;
 use shoal_protocol::write::Write;
 use shoal_protocol::{Level, NodeId, ServiceId, Time};
@@ -63,7 +63,10 @@ impl Trigger {
     ) -> Vec<Write> {
         let jobs: Vec<_> = store
             .services()
-            .filter(|(_, _, spec)| spec.labels.contains_key(ON) && !is_suspended(spec.mode.kind()))
+            .filter(|(_, _, spec)| {
+                trigger_of(spec) == Some(schedule::Trigger::IngressNodes)
+                    && !is_suspended(spec.mode.kind())
+            })
             .filter_map(|(id, job, _)| Some((id, job, job.runs.as_ref()?)))
             .collect();
         if jobs.is_empty() || store.level() < Level::INGRESS_NODES {

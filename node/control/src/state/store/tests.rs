@@ -70,6 +70,7 @@ pub(super) fn service_object(spec: &str) -> Value {
         runs: None,
         rebalance: None,
         ingress_nodes: Vec::new(),
+        dns_challenge: None,
         skips_checks: false,
         hold: None,
         ports,

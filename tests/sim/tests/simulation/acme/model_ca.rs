@@ -34,6 +34,8 @@ pub struct ModelCa {
     pub window_outages: usize,
     /// Number of orders that named the certificate which they replace.
     pub replacements: usize,
+    /// The text of the one TXT record for challenges.
+    pub record: Option<String>,
     pub orders: Log,
     pub certificates: Log,
     /// The tokens that were taken from each bucket and had not come back at that time.
@@ -111,8 +113,15 @@ impl ModelCa {
                     is_counted: false,
                 }))
             }
-            Operation::Poll(order) => self.states[number(order)].clone(),
+            Operation::Poll(order) => match &self.states[number(order)] {
+                Ok(Reply::Pending) if call.uses_dns => Ok(Reply::NeedsRecord(order.url.clone())),
+                state => state.clone(),
+            },
             Operation::Validate(order) => {
+                assert!(
+                    !call.uses_dns || self.record.as_ref() == Some(&order.url),
+                    "the record is not set"
+                );
                 if self.refusal.is_some() {
                     self.spend(format!("failed validations of {host}"), 5.0, HOUR, now);
                 }

@@ -277,6 +277,12 @@ pub const ENDPOINTS: &[Endpoint] = &[
     },
     node("GET", "/shoal/routes", |_| plain(NO_NAMES)),
     node("GET", "/shoal/routes/ca", |_| plain(NO_NAMES)),
+    node("GET", "/shoal/routes/log", |_| {
+        query(
+            NO_NAMES,
+            vec![("host", json!("example.com")), ("after", json!("a:1"))],
+        )
+    }),
     node("POST", "/shoal/routes/check", |_| {
         body(NO_NAMES, json!({"Host": "a.test", "Path": ""}))
     }),

@@ -374,10 +374,8 @@ fn check_file_unused(kind: Kind, id: ObjectId, store: &Store) -> Result<(), Writ
 
     let mut users = Vec::new();
     for (_, _, spec) in store.services() {
-        // Route labels refer to the secrets with their certificates by name.
-        if uses(spec, kind, id)
-            || (kind == Kind::Secret && labels::secrets(&spec.labels).any(|secret| secret == name))
-        {
+        // Route labels refer to their files by name.
+        if uses(spec, kind, id) || labels::files(&spec.labels).any(|file| file == (kind, &name)) {
             users.push(spec.name.as_str());
         }
     }

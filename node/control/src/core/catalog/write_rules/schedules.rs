@@ -5,7 +5,8 @@
 use std::net::IpAddr;
 
 use shoal_protocol::spec::ServiceSpec;
-use shoal_protocol::spec::schedule::{self, ON, SCHEDULE, Schedule, ZONE};
+use shoal_protocol::spec::schedule::{self, SCHEDULE, Schedule, Trigger, ZONE, trigger_of};
+use shoal_protocol::tls::DnsChallenge;
 use shoal_protocol::value::{Run, Runs, ServiceObject, Value};
 use shoal_protocol::write::WriteError;
 use shoal_protocol::{Key, Level, NodeId, ServiceId, WallTime};
@@ -28,18 +29,25 @@ pub(super) fn with_runs(
     // An invalid schedule is refused only in the write that introduces it. Versions before 0.3 stored any label, and
     // such a service can still be updated and rolled back.
     let is_new = !service.rolled_back && schedule::is_changed(spec, store.service_spec(id));
+    let trigger = trigger_of(spec);
+    if is_new && trigger == Some(Trigger::DnsChallenge) {
+        let level = store.level();
+        let required = level.require(Level::DNS_CHALLENGES, "a job that sets DNS records");
+        required.map_err(|error| WriteError::Precondition(error.to_string()))?;
+    }
+
     let warning = match Schedule::of(spec) {
         // Below the level that a schedule needs, no runs are stored, as some members might be unable to read them.
-        Ok(Some(schedule))
-            if schedule.follows_ingress_nodes() && store.level() < Level::INGRESS_NODES =>
-        {
-            None
-        }
+        Ok(Some(_)) if trigger.is_some() && store.level() < Level::INGRESS_NODES => None,
         Ok(Some(schedule)) if store.level() >= Level::SCHEDULES => {
-            if schedule.follows_ingress_nodes()
-                && let Some(current) = store.service(id)
-            {
-                service.ingress_nodes.clone_from(&current.ingress_nodes);
+            match (trigger, store.service(id)) {
+                (Some(Trigger::IngressNodes), Some(current)) => {
+                    service.ingress_nodes.clone_from(&current.ingress_nodes)
+                }
+                (Some(Trigger::DnsChallenge), Some(current)) => {
+                    service.dns_challenge.clone_from(&current.dns_challenge)
+                }
+                (None, _) | (_, None) => {}
             }
             service.runs = Some(carry_over(id, spec, &schedule, store, at.wall));
             Some(announcement(spec, &schedule, at.wall))
@@ -100,8 +108,14 @@ fn announcement(spec: &ServiceSpec, schedule: &Schedule, now: WallTime) -> Strin
     if is_suspended(spec.mode.kind()) {
         return format!("{name} does not run while it is scaled to 0");
     }
-    if schedule.follows_ingress_nodes() {
-        return format!("{name} runs shortly, and whenever the healthy ingress nodes change");
+    match trigger_of(spec) {
+        Some(Trigger::IngressNodes) => {
+            return format!("{name} runs shortly, and whenever the healthy ingress nodes change");
+        }
+        Some(Trigger::DnsChallenge) => {
+            return format!("{name} runs whenever a certificate needs a DNS record");
+        }
+        None => {}
     }
 
     let times = std::iter::successors(schedule.next_after(now), |time| schedule.next_after(*time));
@@ -141,6 +155,7 @@ pub(super) fn run_now(
     };
 
     let name = &spec.name;
+    let trigger = trigger_of(spec);
     let refusal = match &service.runs {
         None => format!("{name} has no schedule; run 'shoal restart {name}' to restart its tasks"),
         Some(runs) if runs.active().is_some() => {
@@ -149,7 +164,10 @@ pub(super) fn run_now(
         Some(_) if is_suspended(spec.mode.kind()) => {
             format!("{name} is scaled to 0; scale it up first")
         }
-        Some(_) if spec.labels.contains_key(ON) && service.ingress_nodes.is_empty() => {
+        Some(_) if trigger == Some(Trigger::DnsChallenge) && service.dns_challenge.is_none() => {
+            format!("{name} runs as soon as a certificate needs a DNS record; see 'shoal route ls'")
+        }
+        Some(_) if trigger == Some(Trigger::IngressNodes) && service.ingress_nodes.is_empty() => {
             format!("{name} runs as soon as an ingress node is healthy; see 'shoal status'")
         }
         Some(runs) => {
@@ -163,12 +181,38 @@ pub(super) fn run_now(
     Err(WriteError::Precondition(refusal))
 }
 
-/// Starts a run with these addresses, unless a run has started or the job has lost its label in the meantime.
+/// Starts a run with these addresses.
 pub(super) fn run_for_ingress_nodes(
     id: ServiceId,
     addresses: &[IpAddr],
     store: &Store,
     at: WriteVersion,
+) -> PlannedWrite {
+    run_for(id, Trigger::IngressNodes, store, at, |job| {
+        job.ingress_nodes = addresses.to_vec()
+    })
+}
+
+/// Starts a run that sets this record.
+pub(super) fn run_for_dns_challenge(
+    id: ServiceId,
+    challenge: &DnsChallenge,
+    store: &Store,
+    at: WriteVersion,
+) -> PlannedWrite {
+    run_for(id, Trigger::DnsChallenge, store, at, |job| {
+        job.dns_challenge = Some(challenge.clone())
+    })
+}
+
+/// Starts a run with the input that `prepare` stores, unless a run has started or the job has lost its trigger in the
+/// meantime.
+fn run_for(
+    id: ServiceId,
+    trigger: Trigger,
+    store: &Store,
+    at: WriteVersion,
+    prepare: impl FnOnce(&mut ServiceObject),
 ) -> PlannedWrite {
     let (Some(service), Some(spec)) = (store.service(id), store.service_spec(id)) else {
         return PlannedWrite::unchanged(0);
@@ -176,7 +220,7 @@ pub(super) fn run_for_ingress_nodes(
     let Some(runs) = &service.runs else {
         return PlannedWrite::unchanged(0);
     };
-    if runs.active().is_some() || !spec.labels.contains_key(ON) {
+    if runs.active().is_some() || trigger_of(spec) != Some(trigger) {
         return PlannedWrite::unchanged(0);
     }
 
@@ -184,10 +228,8 @@ pub(super) fn run_for_ingress_nodes(
         last: Some(Run::new(at.index, at.wall)),
         ..runs.clone()
     };
-    let service = ServiceObject {
-        ingress_nodes: addresses.to_vec(),
-        ..service.clone()
-    };
+    let mut service = service.clone();
+    prepare(&mut service);
     store_runs(id, &service, runs, at)
 }
 

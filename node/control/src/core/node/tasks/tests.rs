@@ -41,6 +41,7 @@ fn service_object(index: u64) -> ServiceObject {
         runs: None,
         rebalance: None,
         ingress_nodes: Vec::new(),
+        dns_challenge: None,
         skips_checks: false,
         hold: None,
     }

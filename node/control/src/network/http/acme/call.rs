@@ -18,6 +18,8 @@ pub struct Call {
     pub record: Key,
     /// The host name; empty if the operation is for the account.
     pub host: String,
+    /// True if the CA validates the name by DNS-01, and false for HTTP-01.
+    pub uses_dns: bool,
     /// What to do.
     pub operation: Operation,
 }
@@ -31,13 +33,13 @@ pub enum Operation {
     Register,
     /// Changes the account's contact address (7.3.2).
     UpdateContact,
-    /// Fetches a dummy challenge from each address of the name. The CA is not involved.
+    /// Fetches a dummy challenge from each address of the name, if it uses HTTP-01. The CA is not involved.
     SelfCheck,
     /// Creates a private key and an order (7.4), which replaces the certificate with this chain (RFC 9773).
     NewOrder(Option<String>),
     /// Reads the state of an order, and its certificate if it has one.
     Poll(Order),
-    /// Asks the CA to validate the order's HTTP-01 challenge (7.5.1).
+    /// Asks the CA to validate the order's challenge (7.5.1).
     Validate(Order),
     /// Sends the certificate signing request (7.4).
     Finalize(Order),
@@ -60,6 +62,8 @@ pub enum Reply {
     Ordered(Order),
     /// The order waits for [`Operation::Validate`].
     Pending,
+    /// The same, once the name has a TXT record with this text.
+    NeedsRecord(String),
     /// The order waits for [`Operation::Finalize`].
     Ready,
     /// The CA is processing the order. The value is its `Retry-After`.

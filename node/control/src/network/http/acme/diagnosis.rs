@@ -52,7 +52,7 @@ pub(super) fn of_self_check(
     format!("{host} resolves to {address}, {finding}")
 }
 
-pub(super) fn of_failure(failure: &Failure) -> String {
+pub(super) fn of_failure(failure: &Failure, uses_dns: bool) -> String {
     let detail: String = failure
         .detail
         .chars()
@@ -67,6 +67,11 @@ pub(super) fn of_failure(failure: &Failure) -> String {
 
     let remedy = match problem.as_str() {
         "caa" => "allow this CA in the domain's CAA record",
+        "dns" | "incorrectResponse" | "unauthorized"
+            if uses_dns && !detail.to_lowercase().contains("account") =>
+        {
+            "let the job wait until all name servers of the domain have the TXT record"
+        }
         "dns" => "correct the name's DNS records",
         "connection" => "open port 80 at every address of the name",
         "unauthorized" if detail.to_lowercase().contains("account") => {

@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
-use shoal_protocol::tls::{Account, Backoff, Site};
+use shoal_protocol::tls::{Account, Backoff, DnsChallenge, Site};
+use shoal_protocol::write::Write;
 use shoal_protocol::{NodeId, WallTime};
 use tracing::debug;
 
 use super::call::{Failure, Operation, Reply, Unreachable};
 use super::diagnosis;
+use super::dns_job::{Decision, DnsJob};
 use super::limits::{self, DAY, HOUR, Usage, VALIDATION_TIMEOUT, WEEK};
 use crate::limits::backoff;
 use crate::state::store::Store;
@@ -16,6 +18,8 @@ pub(super) const MINUTE: Duration = Duration::from_secs(60);
 
 /// Bounds on the backoff after the CA refused a name or the account.
 const AFTER_REFUSAL: (Duration, Duration) = (MINUTE, DAY);
+/// Bounds on the backoff after the job for DNS records failed.
+const AFTER_FAILED_JOB: (Duration, Duration) = (Duration::from_secs(10), HOUR);
 /// Bounds on the backoff after the CA gave no verdict.
 const AFTER_OUTAGE: (Duration, Duration) = (Duration::from_secs(1), MINUTE.saturating_mul(15));
 /// Added to each `Retry-After`, since the CA's clock is only known to the second.
@@ -35,6 +39,8 @@ pub(super) enum Next {
     Continue,
     /// Perform this operation immediately.
     Call(Operation),
+    /// Submit this write, and then do as for [`Next::Poll`].
+    Write(Box<Write>),
     /// Repeat the operation after an exponential backoff of at least this long.
     Poll(Duration),
     /// Repeat the operation after this time. Orders continue meanwhile.
@@ -49,6 +55,7 @@ pub(super) enum Next {
 pub(super) struct Transition<'a> {
     pub(super) account: Account,
     pub(super) site: Site,
+    pub(super) uses_dns: bool,
     pub(super) store: &'a Store,
     pub(super) is_down: &'a dyn Fn(NodeId) -> bool,
     /// The time according to the CA's clock.
@@ -82,6 +89,7 @@ impl Transition<'_> {
             Reply::Checked(outcome) => return self.order_if_allowed(outcome),
             Reply::Ordered(order) => self.site.order = Some(order),
             Reply::Pending => return self.validate(),
+            Reply::NeedsRecord(value) => return self.set_record(value),
             Reply::Ready => return self.finalize(),
             Reply::Processing(_) if self.order_age() >= DAY => {
                 self.refuse_site(
@@ -149,6 +157,36 @@ impl Transition<'_> {
         Next::Call(Operation::NewOrder(replaced))
     }
 
+    /// Has the user's job set the record of a challenge, and asks for the validation once it has succeeded.
+    fn set_record(&mut self, value: String) -> Next {
+        if self.order_age() >= VALIDATION_TIMEOUT {
+            return self.validate();
+        }
+        let Some(job) = DnsJob::find(self.store) else {
+            return Next::Poll(Duration::ZERO);
+        };
+
+        let host = &self.site.host;
+        let challenge = DnsChallenge::new(Site::key_of(host, &self.site.issuer), host, value);
+        match job.decide(&challenge, &self.site) {
+            Decision::Wait => Next::Poll(Duration::ZERO),
+            Decision::Run => {
+                debug!(%host, record = challenge.name, "running the job that sets a DNS record");
+                self.site.backoff.until = WallTime(0);
+                Next::Write(Box::new(Write::RunForDnsChallenge {
+                    id: job.id,
+                    challenge,
+                }))
+            }
+            Decision::BackOff(error) => {
+                debug!(%host, error, "pausing an order, as its DNS record was not set");
+                back_off(&mut self.site.backoff, AFTER_FAILED_JOB, error, self.now);
+                Next::Continue
+            }
+            Decision::Validate => self.validate(),
+        }
+    }
+
     fn validate(&mut self) -> Next {
         if self.order_age() >= VALIDATION_TIMEOUT {
             debug!(host = %self.site.host, "giving up an order that is too old to validate");
@@ -196,7 +234,7 @@ impl Transition<'_> {
     }
 
     fn fail(&mut self, operation: &Operation, failure: &Failure) -> Next {
-        let error = diagnosis::of_failure(failure);
+        let error = diagnosis::of_failure(failure, self.uses_dns);
         let retry_after = failure
             .retry_after
             .map(|delay| delay.min(WEEK) + CLOCK_ERROR);

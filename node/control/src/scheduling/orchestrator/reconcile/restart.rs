@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use shoal_protocol::TaskState;
 use shoal_protocol::record::SlotName;
-use shoal_protocol::value::Slot;
+use shoal_protocol::value::{Restarts, Slot};
+use shoal_protocol::{TaskState, WallTime};
 
 use super::Reconciler;
 use crate::limits::backoff;
@@ -13,6 +13,7 @@ use crate::scheduling::orchestrator::restart_policy::{self, Attempts};
 use crate::scheduling::orchestrator::slot::{
     current_positions, follows_an_ended_task, is_held_back, reinstate, should_run,
 };
+use crate::status::findings::one_line;
 
 /// Initial backoff of a slot after a node rejected its task. It doubles with each consecutive rejection, up to
 /// [`REJECTED_DELAY_MAX`].
@@ -81,6 +82,9 @@ impl Reconciler<'_, '_> {
             self.observations
                 .note_restart(name, slot.tasks[position].index, now);
         }
+        if self.input.counts_restarts && !is_rejected && !ended_with_node {
+            count_restart(slot, state, &note, self.input.now.wall);
+        }
         let was_held_back = is_held_back(&slot.tasks[position]);
         self.stop(slot, position, reason);
 
@@ -138,4 +142,18 @@ impl Reconciler<'_, '_> {
         };
         restart_policy::allows(self.restart_policy(), state, attempts, self.input.now.time)
     }
+}
+
+/// Counts the restart of a task that has ended in `state`, with this `error`.
+fn count_restart(slot: &mut Slot, state: TaskState, error: &str, now: WallTime) {
+    let cause = if state == TaskState::Complete {
+        "exit with status 0".to_owned()
+    } else {
+        one_line(error.trim_start_matches("task: "))
+    };
+    slot.restarts = Some(Restarts {
+        count: slot.restarts.as_ref().map_or(0, |before| before.count) + 1,
+        last: now,
+        cause,
+    });
 }

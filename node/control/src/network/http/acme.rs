@@ -314,6 +314,7 @@ impl Acme {
             if declared.dns_names.contains(&site.host) {
                 let for_job = match (&job, &operation) {
                     (None, Operation::SelfCheck) => HOUR,
+                    (None, Operation::Poll(order)) if !order.is_counted => HOUR,
                     (Some(job), Operation::Poll(_)) => {
                         job.wait_of(record, &site, declared, store, time)
                     }

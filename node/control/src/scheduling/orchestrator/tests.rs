@@ -234,10 +234,10 @@ impl World {
                 (Some(TaskState::Running), false) if self.is_slow => TaskState::Running,
                 (_, false) => TaskState::Shutdown,
             };
-            let error = if state == TaskState::Rejected {
-                format!("No such image: {image}")
-            } else {
-                String::new()
+            let error = match self.reports.get(&(node, task.id)) {
+                _ if state == TaskState::Rejected => format!("No such image: {image}"),
+                Some(report) if state == TaskState::Failed => report.error.clone(),
+                Some(_) | None => String::new(),
             };
             let keeps_data = self.keeps_data && state != TaskState::Ready;
             let since = match self.reports.get(&(node, task.id)) {

@@ -69,10 +69,9 @@ impl<'a> DnsJob<'a> {
             return HOUR;
         }
 
-        // A user may have corrected the job, or run it again.
+        // A user may have corrected the job. Once it has worked again, no site has a reason to wait.
         let is_changed = self.object.run_index() < self.object.index;
-        let is_repaired = last_site == Some(key) && !self.runs.is_failing;
-        if is_changed || is_repaired {
+        if is_changed || !self.runs.is_failing {
             return Duration::ZERO;
         }
         site.backoff.until.since(now)

@@ -127,7 +127,8 @@ async fn explain(client: &Client, suspect: &Suspect<'_>) -> Result<Vec<String>, 
         failure,
     } = *suspect;
     let name = &step.name;
-    let service: Service = client.get(&format!("/services/{}", escape(name))).await?;
+    let path = format!("/services/{}", escape(name));
+    let service: Service = client.get(&path).await?;
     let of_service = Filter::new("service", &service.id);
     let filters = [of_service, Filter::new("_up-to-date", "true")];
     let all: Vec<Task> = client
@@ -135,7 +136,8 @@ async fn explain(client: &Client, suspect: &Suspect<'_>) -> Result<Vec<String>, 
         .await?;
     let current: Vec<Task> = client.get(&format!("/tasks?{}", query(&filters))).await?;
 
-    // The cluster's rollback or the undo may have replaced the spec by now.
+    // The cluster's rollback or the undo may have replaced the spec by now, also between these requests.
+    let service: Service = client.get(&path).await?;
     let is_replaced = index.is_some_and(|index| service.version.index > index)
         && current.iter().all(|task| Some(task.version.index) != index);
     let is_new = |task: &Task| {
@@ -213,7 +215,7 @@ fn find_culprit<'a>(
 
 async fn last_output(client: &Client, task: &Task) -> Option<String> {
     let path = format!(
-        "/tasks/{}/logs?stdout=1&stderr=1&tail={LOG_LINES}",
+        "/tasks/{}/logs?stdout=1&stderr=1&check=1&tail={LOG_LINES}",
         escape(&task.id)
     );
     let body = Limited::new(client.stream(&path).await.ok()?, LOG_BYTES_MAX)

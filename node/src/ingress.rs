@@ -36,6 +36,8 @@ mod datagrams;
 mod findings;
 mod forward;
 mod forwarders;
+#[cfg(any(test, fuzzing))]
+pub mod fuzzing;
 mod http_routes;
 mod listener;
 mod memory;

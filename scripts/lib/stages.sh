@@ -31,6 +31,7 @@ skip() {
 check_style() {
   local ruff=target/tools/$RUFF/bin/ruff scripts
   stage rustfmt cargo fmt --all --check
+  stage 'rustfmt of the fuzz targets' rustfmt --edition 2024 --check tests/fuzz/src/bin/*.rs
   if command -v shellcheck >/dev/null; then
     mapfile -t scripts < <(grep -rlE '^#!.*\b(ba)?sh$|^# shellcheck shell=' .ci cli/src scripts tests/machine tests/manual)
     stage shellcheck shellcheck "${scripts[@]}"

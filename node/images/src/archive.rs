@@ -6,6 +6,8 @@ pub use self::pack::{
 };
 pub use self::reader::{ForwardSeek, read_entries};
 pub use self::stream::{TarStream, blocking_reader, stream_from_writer};
+#[cfg(fuzzing)]
+pub use self::unpack::unpack as unpack_layer;
 pub use self::unpack::{Destination, unpack_backup, unpack_copy, unpack_volume};
 
 pub(crate) mod compression;

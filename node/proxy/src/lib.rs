@@ -20,6 +20,8 @@ mod error;
 mod exchange;
 mod forward;
 mod forwarded;
+#[cfg(any(test, fuzzing))]
+pub mod fuzzing;
 mod handler;
 mod handshake;
 mod headers;

@@ -26,7 +26,7 @@ use self::messages::{Query, Reply};
 use super::{Certificates, RouteFiles};
 
 mod broker;
-mod channel;
+pub(super) mod channel;
 pub mod child;
 mod confinement;
 mod connector;

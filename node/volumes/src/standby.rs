@@ -37,6 +37,8 @@ use crate::{blocking, marker};
 mod fence;
 mod frames;
 pub mod freezer;
+#[cfg(any(test, fuzzing))]
+pub mod fuzzing;
 mod inventory;
 mod journal;
 mod mounts;

@@ -162,7 +162,10 @@ fn next_entry<R: Read + Seek>(source: &mut Source<R>) -> io::Result<Option<Entry
             return Ok(None);
         }
 
-        verify_checksum(&header)?;
+        // A fuzzer could change no field of a header otherwise.
+        if !cfg!(fuzzing) {
+            verify_checksum(&header)?;
+        }
         match header.entry_type() {
             EntryType::GNULongName => long_path = Some(until_nul(source.extension(&header)?)),
             EntryType::GNULongLink => long_link = Some(until_nul(source.extension(&header)?)),

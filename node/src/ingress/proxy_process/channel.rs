@@ -19,7 +19,7 @@ use super::messages::{Order, Report};
 const REPORT_BYTES_MAX: usize = 4 << 20;
 const ORDER_BYTES_MAX: usize = 256 << 20;
 
-pub(super) fn encode(message: &impl Serialize) -> io::Result<Vec<u8>> {
+pub(in crate::ingress) fn encode(message: &impl Serialize) -> io::Result<Vec<u8>> {
     let body = codec::encode_local(message).map_err(io::Error::other)?;
     let length = u32::try_from(body.len()).map_err(io::Error::other)?;
     Ok([&length.to_be_bytes()[..], &body].concat())
@@ -56,7 +56,9 @@ pub(super) async fn read_order(socket: &mut ReadHalf<'_>) -> io::Result<(Order, 
     Ok((order, attached.pop()))
 }
 
-pub(super) async fn read_report(socket: &mut (impl AsyncRead + Unpin)) -> io::Result<Report> {
+pub(in crate::ingress) async fn read_report(
+    socket: &mut (impl AsyncRead + Unpin),
+) -> io::Result<Report> {
     let length = socket.read_u32().await?;
     read_body::<_, REPORT_BYTES_MAX>(socket, length).await
 }

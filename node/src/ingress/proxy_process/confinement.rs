@@ -36,7 +36,7 @@ const ALLOWED: &[i64] = &[
 
 /// One part of the confinement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) enum Layer {
+pub(in crate::ingress) enum Layer {
     Network,
     Files,
     Memory,

@@ -96,7 +96,7 @@ pub(in crate::ingress) enum Reply {
 
 /// A message from the child.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) enum Report {
+pub(in crate::ingress) enum Report {
     /// The first message, before the child has read anything: the layers that it lacks, each with the cause.
     Ready(BTreeMap<Layer, String>),
     Findings(TaskFindings),

@@ -66,6 +66,8 @@ const RANK_DELAY: Duration = Duration::from_millis(150);
 
 /// How long a voter counts as reachable after a response: two rounds plus the latency of a response.
 const QUORUM_WINDOW: Duration = Duration::from_millis(2500);
+/// How long a quorum outlasts a change of the voters, while the first responses of the new ones are under way.
+const NEW_VOTERS_GRACE: Duration = Duration::from_secs(1);
 
 /// A grant's renewal is overdue once less than this remains. Voters then tell candidates when the grant expires.
 const OVERDUE: Duration = Duration::from_millis(1500);
@@ -249,6 +251,10 @@ impl Leases {
     /// Returns whether a majority of the voters responded recently. Always false on a node that is neither manager nor
     /// voter, as it does not contact them.
     pub fn has_quorum(&self, now: Time) -> bool {
+        self.hears_majority(now) || now < self.candidate.quorum_assumed_until
+    }
+
+    fn hears_majority(&self, now: Time) -> bool {
         self.voters().version > 0 && self.answering(now).count() >= self.voters().majority()
     }
 

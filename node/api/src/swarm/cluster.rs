@@ -1,5 +1,7 @@
 //! `/swarm`: creates, joins, unlocks and leaves the cluster, and updates its tokens and settings.
 
+use std::time::Duration;
+
 use axum::Json;
 use axum::extract::{Query, State};
 use axum::http::{Extensions, StatusCode};
@@ -13,6 +15,7 @@ use shoal_protocol::subnet::InvalidSubnet;
 use shoal_protocol::token::{JoinToken, Role};
 use shoal_protocol::value::ClusterObject;
 use shoal_protocol::{ClusterId, Level, LevelTooLow, NodeId, WallTime};
+use tokio::time::{sleep, timeout};
 use zeroize::Zeroizing;
 
 use self::settings::SettingsUpdate;
@@ -26,6 +29,10 @@ mod settings;
 
 /// Upper bound on the bytes of a request to unlock; larger ones get status 413.
 pub(crate) const UNLOCK_BYTES_MAX: usize = 4096;
+
+/// How long a join waits for the new member to reach a quorum, and how often it checks.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
+const QUORUM_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Upper bound on the addresses of members in a request to join.
 const SEEDS_MAX: usize = 64;
@@ -169,10 +176,23 @@ pub(crate) async fn join(State(api): State<Api>, body: String) -> Result<StatusC
         },
     };
     api.backend.join(options).await?;
+    api.await_quorum().await;
     Ok(StatusCode::OK)
 }
 
 impl Api {
+    /// Waits until a new member has reached the voters, so that the next command does not find it without a quorum.
+    async fn await_quorum(&self) {
+        let reached = timeout(QUORUM_TIMEOUT, async {
+            while self.backend.lacks_quorum().await {
+                sleep(QUORUM_POLL_INTERVAL).await;
+            }
+        });
+        if reached.await.is_err() {
+            tracing::warn!("this node has joined, but does not reach a quorum yet");
+        }
+    }
+
     /// Fails if this node is in a cluster. Docker checks that before it looks at the rest of the request.
     async fn require_no_cluster(&self) -> Result<(), ApiError> {
         let is_member = self.backend.is_locked()

@@ -93,6 +93,8 @@ pub(super) struct Candidate {
     free_at: BTreeMap<NodeId, BTreeMap<LeaseId, Time>>,
     /// The time of the last response from each voter that is ready.
     answered: BTreeMap<NodeId, Time>,
+    /// The time until which the quorum of the previous voters is reported. No lease depends on it.
+    pub(super) quorum_assumed_until: Time,
     /// Leases that this node does not request before the given time.
     not_before: BTreeMap<LeaseId, Time>,
     /// Leases that their holders released for this node to acquire.
@@ -563,7 +565,7 @@ impl Leases {
             return;
         };
         // Without a quorum the successor could not acquire the lease.
-        if !self.has_quorum(now) {
+        if !self.hears_majority(now) {
             return;
         }
 

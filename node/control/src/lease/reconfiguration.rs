@@ -429,6 +429,8 @@ impl Leases {
         }
         if set.lineage() > self.voters().lineage() {
             self.reset_for_lineage(now);
+        } else if self.hears_majority(now) {
+            self.candidate.quorum_assumed_until = now + super::NEW_VOTERS_GRACE;
         }
 
         // Ballots choose the successor of one set, so they restart with the new set.

@@ -3,11 +3,12 @@
 //!
 //! The manual tells scripts to search for both messages, so they must not be reworded.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::extract::Request;
-use axum::http::{Method, StatusCode};
+use axum::extract::{Query, Request};
+use axum::http::{Method, StatusCode, Uri};
 use futures::{StreamExt, stream};
 use serde::Deserialize;
 use shoal_control::task::lifecycle::ellipsize;
@@ -60,10 +61,12 @@ pub(super) async fn begin(api: &Api, caller: &Caller, request: &mut Request) -> 
     let permit = api.request_permits.try_acquire(caller.quota_key());
     let object = if permit.is_none() {
         None
-    } else if is_named_in_body(path) && !caller.read_only {
+    } else if request.method() == Method::POST && is_named_in_body(path) && !caller.read_only {
         name_in_body(request.body_mut()).await
+    } else if let Some(name) = name_in_query(&uri) {
+        Some(name)
     } else {
-        timeout(LOOKUP_TIMEOUT, name_in_path(api, path))
+        timeout(LOOKUP_TIMEOUT, name_in_path(api, request.method(), path))
             .await
             .ok()
             .flatten()
@@ -104,9 +107,12 @@ impl Drop for Change {
 
 /// Returns false for requests that only read, and for those that wait for a container or report the size of a terminal.
 fn is_mutating(method: &Method, path: &str) -> bool {
-    !matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS)
-        && !path.ends_with("/wait")
-        && !path.ends_with("/resize")
+    let segments: Vec<&str> = path.split('/').skip(1).collect();
+    match (method, &segments[..]) {
+        (&Method::GET | &Method::HEAD | &Method::OPTIONS, _) => false,
+        (&Method::POST, ["containers" | "exec" | "tasks", _, .., "wait" | "resize"]) => false,
+        _ => true,
+    }
 }
 
 /// Returns true for a user's request for credentials or files. Nodes fetch copies and layers from each other all the time.
@@ -125,6 +131,7 @@ fn is_named_in_body(path: &str) -> bool {
         "/networks/create",
         "/volumes/create",
         "/shoal/release",
+        "/shoal/volumes/create",
     ]
     .contains(&path)
 }
@@ -154,8 +161,22 @@ async fn name_in_body(body: &mut Body) -> Option<String> {
     Some(Vec::from_iter(specs.chain([named.name]).filter(|name| !name.is_empty())).join(", "))
 }
 
+/// Returns the object that the query names, as those of `docker run`, `docker pull` and `docker build` do.
+fn name_in_query(uri: &Uri) -> Option<String> {
+    let parameter = match uri.path() {
+        "/containers/create" => "name",
+        "/images/create" => "fromImage",
+        "/build" => "t",
+        "/commit" => "container",
+        "/shoal/images/distribute" => "image",
+        _ => return None,
+    };
+    let Query(mut query) = Query::<BTreeMap<String, String>>::try_from_uri(uri).ok()?;
+    query.remove(parameter).filter(|name| !name.is_empty())
+}
+
 /// Returns the name of the object whose ID is in a path. After a removal, the ID would tell nothing.
-async fn name_in_path(api: &Api, path: &str) -> Option<String> {
+async fn name_in_path(api: &Api, method: &Method, path: &str) -> Option<String> {
     let mut segments = path
         .strip_prefix("/shoal")
         .unwrap_or(path)
@@ -169,6 +190,9 @@ async fn name_in_path(api: &Api, path: &str) -> Option<String> {
         "configs" => api.object(Kind::Config, id).await.ok()?.head.name,
         "networks" => api.object(Kind::Network, id).await.ok()?.head.name,
         "stacks" => id.to_owned(),
+        "volumes" | "containers" if method != Method::POST || segments.next().is_some() => {
+            id.to_owned()
+        }
         "nodes" => api.node(id).await.ok()?.1.hostname().to_owned(),
         "tasks" => {
             let (_, task) = api.task(id).await.ok()?;
@@ -181,4 +205,41 @@ async fn name_in_path(api: &Api, path: &str) -> Option<String> {
         }
         _ => return None,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_name_exempts_a_change() {
+        for (method, path, want) in [
+            (Method::DELETE, "/services/resize", true),
+            (Method::DELETE, "/secrets/wait", true),
+            (Method::DELETE, "/containers/wait", true),
+            (Method::POST, "/shoal/stacks/wait", true),
+            (Method::DELETE, "/images/team/wait", true),
+            (Method::POST, "/containers/web/wait", false),
+            (Method::POST, "/exec/abc/resize", false),
+            (Method::POST, "/tasks/abc/exec/def/resize", false),
+            (Method::GET, "/services", false),
+        ] {
+            assert_eq!(is_mutating(&method, path), want, "{method} {path}");
+        }
+    }
+
+    #[test]
+    fn a_container_or_an_image_is_named_in_the_query() {
+        for (uri, want) in [
+            ("/containers/create?name=web", Some("web")),
+            ("/containers/create?name=", None),
+            (
+                "/images/create?fromImage=team%2Fapp&tag=1",
+                Some("team/app"),
+            ),
+            ("/containers/old/rename?name=new", None),
+        ] {
+            assert_eq!(name_in_query(&uri.parse().unwrap()).as_deref(), want);
+        }
+    }
 }

@@ -10,7 +10,7 @@ use shoal_protocol::units::Nanos;
 use crate::client::Client;
 use crate::error::CliError;
 use crate::flags::optional::set;
-use crate::output::print;
+use crate::output::{print, warn};
 
 /// Interval at which the progress of a rotation is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -77,7 +77,7 @@ async fn converge(client: &Client, rotation: u64, bar: &ProgressBar) -> Result<(
         let swarm: Swarm = client.get("/swarm").await?;
         let has_new_root = swarm.spec.ca_config.force_rotate >= rotation;
         if has_new_root && !swarm.root_rotation_in_progress {
-            return Ok(());
+            return warn_of_former_keys(client, &swarm).await;
         }
 
         let nodes: Vec<Node> = client.get("/nodes").await?;
@@ -91,6 +91,22 @@ async fn converge(client: &Client, rotation: u64, bar: &ProgressBar) -> Result<(
 
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Names the nodes that were down during the rotation, and so still trust the former root.
+async fn warn_of_former_keys(client: &Client, swarm: &Swarm) -> Result<(), CliError> {
+    let mut nodes: Vec<Node> = client.get("/nodes").await?;
+    nodes.retain(|node| node.description.tls_info.trust_root != swarm.tls_info.trust_root);
+
+    let warnings = nodes.iter().map(|node| {
+        format!(
+            "node {0} is away and still trusts the former keys, so an older backup can control it until it reconnects; \
+             if those keys are in other hands, run 'shoal node rm --force {0}', and join the machine again",
+            node.description.hostname
+        )
+    });
+    warn(&Vec::from_iter(warnings));
+    Ok(())
 }
 
 fn progress_bar(quiet: bool) -> ProgressBar {

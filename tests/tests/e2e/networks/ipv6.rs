@@ -2,8 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::io::ErrorKind;
 use std::net::{Ipv6Addr, SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -99,6 +101,21 @@ fn reaches_outside(lab: &Lab, shop: &Place) -> Result<()> {
 
     let _connection = connect(&shop.namespace).context("failed to reach another machine")?;
     ensure!(server.accept()?.1.ip() == lab.node(shop.node).address());
+
+    // A machine without a route for IPv4 sends a reset. Unlike its ICMP errors, that has no rate limit.
+    http::in_namespace(lab.node(shop.node).namespace().as_deref(), || {
+        let removal = ["-4", "route", "del", "default"];
+        ensure!(Command::new("ip").args(removal).status()?.success());
+        Ok(())
+    })?;
+    let unroutable = http::in_namespace(Some(&shop.namespace), || {
+        Ok(TcpStream::connect_timeout(
+            &"198.51.100.7:80".parse()?,
+            WAIT,
+        ))
+    })?;
+    let error = unroutable.err().map(|error| error.kind());
+    ensure!(error == Some(ErrorKind::ConnectionRefused), "{error:?}");
 
     let shoal = lab.node(1).shoal();
     shoal.ok(&[

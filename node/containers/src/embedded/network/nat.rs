@@ -311,6 +311,12 @@ impl Network {
         }
         self.is_transparent.store(is_transparent, Ordering::Relaxed);
 
+        // This rule needs kernel modules that the others do not.
+        let refusal = unroutable_rule(&table_name(self.node), &bridge_name(self.node));
+        if let Err(error) = nft(&refusal).await {
+            tracing::debug!(%error, "failed to add the rule that refuses connections without a route");
+        }
+
         if !host.is_forwarding {
             tracing::debug!("turning on IP forwarding");
             fs::write(FORWARDING, "1").map_err(|error| {
@@ -448,6 +454,20 @@ fn reply_chain(bridge: &str) -> String {
     format!(
         "chain answers {{ type filter hook prerouting priority -150; policy accept;\n\
          iifname \"{bridge}\" socket transparent 1 meta mark set {REPLY_MARK} accept\n}}\n"
+    )
+}
+
+/// Returns the commands that reset the containers' connections for which the machine has no route.
+///
+/// The kernel limits the rate of its own ICMP errors. On a machine without IPv4, a client would wait seconds for one
+/// before it tries the next address.
+fn unroutable_rule(table: &str, bridge: &str) -> String {
+    format!(
+        "table {} {table} {{\n\
+         chain unroutable {{ type filter hook prerouting priority 0; policy accept;\n\
+         iifname \"{bridge}\" ip protocol tcp tcp flags syn fib daddr type != local fib daddr . mark oif missing \
+         reject with tcp reset\n}}\n}}\n",
+        family()
     )
 }
 

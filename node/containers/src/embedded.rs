@@ -281,6 +281,7 @@ impl Driver for EmbeddedDriver {
     }
 
     async fn check(&self) -> Result<PathBuf, DriverError> {
+        self.config.limit_memory();
         match &self.host_problem {
             Some(problem) => Err(DriverError::Refused(problem.clone())),
             None => Ok(self.config.data_dir.join(volumes::DIRECTORY)),
@@ -559,7 +560,6 @@ async fn adopt_running(
 
         let task = bundle.plan.task;
         tracing::debug!(%task, "adopting a running container");
-        config.reserve_memory(bundle);
         if !bundle.plan.attachments.is_empty() {
             network
                 .adopt(&config.overlay, bundle, state.container.pid)

@@ -55,6 +55,12 @@ fn a_leak_a_hung_daemon_and_a_shutdown_cost_no_site_on_debian_12() -> Result<()>
 
 #[test]
 #[ignore = "needs root and an emulator"]
+fn a_leak_is_killed_before_a_busy_machine_stalls_on_debian_12() -> Result<()> {
+    story("memory", &["--with", "postgresql"], &[package(".deb")?])
+}
+
+#[test]
+#[ignore = "needs root and an emulator"]
 fn a_crashed_daemon_loses_no_visitor_and_no_task_on_debian_12() -> Result<()> {
     story("crash", &WITH_CLIENTS, &[package(".deb")?])
 }

@@ -22,7 +22,7 @@ mod reserve;
 pub use freezer::{find_by_name, freeze, freeze_until, is_frozen, thaw};
 pub use limits::{CPU_PERIOD_MICROS, CgroupLimits, missing_controller_warnings};
 pub use placement::{join_supervisors, node_group, node_groups, remove_node_groups};
-pub use reserve::reserve_memory;
+pub use reserve::limit_memory;
 
 /// The mount point of the unified hierarchy, or the directory that contains the hierarchies of cgroup v1.
 const ROOT: &str = "/sys/fs/cgroup";

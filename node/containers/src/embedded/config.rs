@@ -54,13 +54,13 @@ impl EmbeddedConfig {
         }
     }
 
-    /// Applies that reserve to the parent of a running container's cgroup. The container can run without it.
-    pub(super) fn reserve_memory(&self, bundle: &Bundle) {
-        let reserved = self
-            .memory_reserve()
-            .and_then(|bytes| cgroup::reserve_memory(&bundle.cgroup, bytes));
-        if let Err(error) = reserved {
-            tracing::debug!(%error, "failed to limit the memory of all containers");
-        }
+    /// Renews the limit of all containers together, in the background. They can run without it.
+    pub(super) fn limit_memory(&self) {
+        let (node, reserve) = (self.node, self.memory_reserve());
+        tokio::task::spawn_blocking(move || {
+            if let Err(error) = reserve.and_then(|bytes| cgroup::limit_memory(node, bytes)) {
+                tracing::debug!(%error, "failed to limit the memory of all containers");
+            }
+        });
     }
 }

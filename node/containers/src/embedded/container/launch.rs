@@ -57,7 +57,7 @@ impl EmbeddedDriver {
         if result.is_err() {
             let _ = child.start_kill();
         } else {
-            self.config.reserve_memory(bundle);
+            self.config.limit_memory();
         }
 
         // This reaps the supervisor while the daemon runs. Afterwards the init system does.

@@ -68,14 +68,7 @@ impl SealedExe {
     }
 
     fn create(mut binary: File) -> io::Result<Self> {
-        let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
-        // Linux before 6.3 supports neither this flag nor the seal on the execute permission.
-        let copy = match memfd_create(NAME, flags | MemfdFlags::EXEC) {
-            Err(Errno::INVAL) => memfd_create(NAME, flags),
-            other => other,
-        };
-        let mut copy = File::from(copy?);
-
+        let mut copy = create_executable_memory()?;
         io::copy(&mut binary, &mut copy)?;
         fchmod(&copy, MODE)?;
         let _ = fcntl_add_seals(&copy, SealFlags::EXEC);
@@ -90,6 +83,20 @@ impl SealedExe {
         // If the kernel cannot seal the execute permission, a container may have removed it.
         let _ = fchmod(&self.0, MODE);
         fd_path(&self.0)
+    }
+}
+
+/// Creates an empty file in memory that can be sealed and executed.
+pub fn create_executable_memory() -> io::Result<File> {
+    let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
+    match memfd_create(NAME, flags | MemfdFlags::EXEC) {
+        // Linux before 6.3 supports neither this flag nor the seal on the execute permission.
+        Err(Errno::INVAL) => Ok(memfd_create(NAME, flags)?.into()),
+        Err(Errno::ACCESS) => Err(io::Error::new(
+            io::ErrorKind::PermissionDenied,
+            "the kernel forbids programs in memory; set the sysctl vm.memfd_noexec to 0 or 1",
+        )),
+        other => Ok(other?.into()),
     }
 }
 

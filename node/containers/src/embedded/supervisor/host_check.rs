@@ -1,5 +1,6 @@
 //! Checks that the host can run containers: overlayfs must work in the data directory, the kernel must have the mount
-//! API of Linux 5.12, and the daemon must be allowed to create namespaces and cgroups and to mount sysfs.
+//! API of Linux 5.12, and the daemon must be allowed to create namespaces and cgroups, to mount sysfs, and to execute a
+//! copy of itself in memory.
 //!
 //! The check mounts instead of comparing versions or file system types, because distributions backport system calls and
 //! file systems gain features.
@@ -15,6 +16,7 @@ use shoal_images::overlayfs::is_in_user_namespace;
 
 use super::rootfs::{self, mounts};
 use crate::embedded::cgroup;
+use crate::embedded::process::sealed_exe::create_executable_memory;
 
 /// The remedy for an operation that the machine's own container denies.
 const NESTING: &str = "if this machine is an LXC container, allow nesting ('pct set ID --features nesting=1' on a \
@@ -45,11 +47,19 @@ enum Problem {
     /// A namespace or another mount was refused.
     Mount(io::Error),
     ReadOnlyCgroups,
+    /// The sealed copy of the daemon was refused.
+    SealedCopy(io::Error),
 }
 
 fn try_all(directory: &Path) -> Result<(), Problem> {
-    let namespaces = UnshareFlags::NEWNS | UnshareFlags::NEWNET;
-    // SAFETY: only mounts and networks are separated; file descriptor tables stay shared.
+    create_executable_memory().map_err(Problem::SealedCopy)?;
+
+    let namespaces = UnshareFlags::NEWNS
+        | UnshareFlags::NEWNET
+        | UnshareFlags::NEWIPC
+        | UnshareFlags::NEWUTS
+        | UnshareFlags::NEWPID;
+    // SAFETY: only namespaces are separated; file descriptor tables stay shared.
     unsafe { unshare_unsafe(namespaces) }.map_err(|error| Problem::Mount(error.into()))?;
     rootfs::detach_mounts().map_err(Problem::Mount)?;
 
@@ -73,6 +83,14 @@ fn describe(problem: &Problem, data_dir: &Path) -> String {
             let uname = rustix::system::uname();
             let release = uname.release().to_string_lossy();
             format!("this machine runs Linux {release}: containers need Linux 5.12 or newer")
+        }
+        Problem::Mount(error) if error.raw_os_error() == Some(libc::ENOSPC) => {
+            "the kernel allows no further namespace, which containers need; raise the sysctls user.max_*_namespaces \
+             for mnt, net, ipc, uts and pid"
+                .to_owned()
+        }
+        Problem::SealedCopy(error) => {
+            format!("failed to create a sealed copy of shoald in memory: {error}")
         }
         Problem::Layer(error) | Problem::Mount(error)
             if error.kind() == io::ErrorKind::PermissionDenied =>

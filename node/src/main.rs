@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use anyhow::Context;
 use clap::{CommandFactory, Parser};
 use shoal_api::server::listen::Tls;
-use shoal_containers::embedded::shutdown::stop_all;
+use shoal_containers::{docker, embedded};
 use shoal_node::config::file::{LoadError, Loaded, load};
 use shoal_node::config::{Config, LogFormat, ShowConfig, preflight};
 use shoal_node::ingress::proxy_process::child;
@@ -32,14 +32,14 @@ fn main() -> ExitCode {
         .skip(1)
         .map(|argument| argument.to_string_lossy().into_owned());
     match arguments.next().as_deref() {
-        Some(shoal_containers::embedded::supervisor::SUBCOMMAND) => {
-            return shoal_containers::embedded::supervisor::main(arguments);
+        Some(embedded::supervisor::SUBCOMMAND) => {
+            return embedded::supervisor::main(arguments);
         }
-        Some(shoal_containers::embedded::supervisor::check::SUBCOMMAND) => {
-            return shoal_containers::embedded::supervisor::check::main(arguments);
+        Some(embedded::supervisor::check::SUBCOMMAND) => {
+            return embedded::supervisor::check::main(arguments);
         }
-        Some(shoal_containers::embedded::supervisor::exec::SUBCOMMAND) => {
-            return shoal_containers::embedded::supervisor::exec::main(arguments);
+        Some(embedded::supervisor::exec::SUBCOMMAND) => {
+            return embedded::supervisor::exec::main(arguments);
         }
         Some(freezer::SUBCOMMAND) => return freezer::main(arguments),
         Some(watchdog::SUBCOMMAND) => return watchdog::main(),
@@ -232,7 +232,10 @@ fn stop_containers(config: &Config) -> anyhow::Result<usize> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
-    Ok(runtime.block_on(stop_all(&config.data_dir))?)
+    runtime.block_on(async {
+        let own = embedded::shutdown::stop_all(&config.data_dir).await?;
+        Ok(own + docker::shutdown::stop_all(&config.data_dir).await?)
+    })
 }
 
 fn run(

@@ -58,11 +58,13 @@ mod find_program;
 mod health;
 mod image;
 mod image_gc;
+mod image_store;
 mod inspect;
 mod isolation;
 mod logs;
 pub mod network;
 mod pid_namespace;
+pub mod shutdown;
 mod standalone;
 mod stats;
 mod volumes;
@@ -123,6 +125,7 @@ pub struct DockerDriver {
     image_lock: tokio::sync::Mutex<()>,
     node_bridge: OnceCell<NodeBridge>,
     volume_directory: OnceLock<PathBuf>,
+    image_directory: OnceCell<PathBuf>,
 }
 
 impl DockerDriver {
@@ -136,18 +139,29 @@ impl DockerDriver {
         let version = version.split('+').next().unwrap_or_default(); // without Debian's suffix
         let long_timeout = docker.clone().with_timeout(LONG_REQUEST_TIMEOUT);
         let engine = format!("docker {version}");
+        shutdown::record_owner(&config);
         Ok(Self {
             config,
             engine,
             docker,
             long_timeout,
             volume_directory: OnceLock::new(),
+            image_directory: OnceCell::new(),
             containers: Mutex::default(),
             processes: Mutex::default(),
             network_lock: tokio::sync::Mutex::default(),
             image_lock: tokio::sync::Mutex::default(),
             node_bridge: OnceCell::new(),
         })
+    }
+
+    /// Returns a directory on the disk that holds the engine's images.
+    async fn image_directory(&self) -> Result<PathBuf, DriverError> {
+        let found = self.image_directory.get_or_try_init(async || {
+            let info = self.docker.info().await.map_err(engine_unreachable)?;
+            Ok(image_store::directory(&info).await)
+        });
+        found.await.cloned()
     }
 
     fn container_ids(&self) -> MutexGuard<'_, BTreeMap<TaskId, String>> {
@@ -339,7 +353,7 @@ impl DockerDriver {
         }
 
         let code = state.and_then(|state| state.exit_code).unwrap_or_default();
-        FoundState::exited(exit_code(code))
+        shutdown::exited(&self.config.data_dir, id, exit_code(code))
     }
 
     fn processes(&self) -> MutexGuard<'_, BTreeMap<TaskId, File>> {
@@ -423,6 +437,7 @@ impl Driver for DockerDriver {
                 source: error.into(),
             });
         let networks_removed = self.remove_networks().await;
+        shutdown::forget_owner(&self.config.data_dir);
 
         removed.and(disconnected).and(closed).and(networks_removed)
     }
@@ -461,7 +476,7 @@ impl Driver for DockerDriver {
         auth: Option<&RegistryAuth>,
         arrived: &PullProgress,
     ) -> Result<(), DriverError> {
-        disk_space::for_pull(&self.check().await?, || {
+        disk_space::for_pull(&self.image_directory().await?, || {
             self.pull_and_record(image, auth, arrived)
         })
         .await
@@ -629,7 +644,7 @@ impl Driver for DockerDriver {
         &self,
         archive: &mut (dyn AsyncRead + Send + Unpin),
     ) -> Result<Vec<String>, DriverError> {
-        let directory = self.check().await?;
+        let directory = self.image_directory().await?;
         let mut archive = disk_space::for_archive(&directory, archive);
         let loaded = image::load(&self.long_timeout, &mut archive).await;
 

@@ -9,5 +9,6 @@ mod log_archive;
 mod logs;
 mod noisy_neighbour;
 mod short_names;
+mod shutdown;
 mod standalone;
 mod top;

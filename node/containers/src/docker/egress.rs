@@ -136,7 +136,7 @@ impl DockerDriver {
     }
 }
 
-fn io_failed(what: &str, error: io::Error) -> DriverError {
+pub(super) fn io_failed(what: &str, error: io::Error) -> DriverError {
     DriverError::Failed {
         what: what.to_owned(),
         source: error.into(),

@@ -100,7 +100,7 @@ impl DockerDriver {
         policy: GcPolicy,
     ) -> Result<(), DriverError> {
         let _lock = self.image_lock.lock().await;
-        let directory = self.check().await?;
+        let directory = self.image_directory().await?;
         let images = self.images().await?;
         let wanted = wanted.resolve(
             |name| Some(find(&images, name)?.id.clone()),

@@ -148,7 +148,7 @@ pub const SIGSYS_MESSAGE: &str = "killed by SIGSYS: 32-bit programs need a node 
 pub const SHUT_DOWN: &str = "the machine was shut down";
 /// Exit code of such a container if its program exited with 0: 128 + SIGTERM. Otherwise the task would count as
 /// complete, and the restart condition `on-failure` would not restart it after the boot.
-const SHUT_DOWN_CODE: i32 = 143;
+pub const SHUT_DOWN_CODE: i32 = 143;
 
 /// The results of a container's health checks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

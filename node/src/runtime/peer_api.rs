@@ -22,7 +22,8 @@ const LINK_WAIT_MAX: Duration = HANDSHAKE_TIMEOUT;
 const LINK_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The fixed paths of the allowlist, by method and caller. See [`is_allowed_for_peer`].
-const GET_BY_ANY_NODE: [&str; 5] = [
+const GET_BY_ANY_NODE: [&str; 6] = [
+    "/shoal/data",
     "/shoal/disks",
     "/shoal/links",
     "/shoal/networks/check",

@@ -1,5 +1,6 @@
 //! Joining, roles, keys, lost nodes, disks and recovery.
 
+mod acknowledged;
 mod autolock;
 mod boot;
 mod bootstrap;

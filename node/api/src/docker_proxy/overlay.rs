@@ -14,6 +14,7 @@ use axum::http::{Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use serde_json::{Map, Value, json};
+use shoal_containers::driver::volumes::VolumeSettings;
 use shoal_control::network::overlay::Attachment;
 use shoal_network::resolv_conf::ResolvConf;
 use shoal_protocol::docker_api::NetworkContainer;
@@ -49,6 +50,9 @@ pub(crate) async fn forward(
     let subpath = path.strip_prefix("/containers/").unwrap_or_default();
     match *request.method() {
         Method::POST if subpath == "create" => api.create_via_engine(engine, request).await,
+        Method::POST if path == "/volumes/create" => {
+            api.create_volume_via_engine(engine, request).await
+        }
         Method::GET if subpath == "json" => api.forward_and_translate(engine, request).await,
         Method::GET if is_inspection(subpath) => {
             let name = subpath.trim_end_matches("/json");
@@ -87,6 +91,29 @@ impl Api {
             .replacen(&by_hostname, &by_id, 1)
             .parse()
             .ok()
+    }
+
+    /// `POST /volumes/create`.
+    async fn create_volume_via_engine(
+        &self,
+        engine: &DockerProxy,
+        request: Request,
+    ) -> Result<Response, ApiError> {
+        let (parts, body) = engine.forward(request).await?.into_parts();
+        let body = engine.read_body(body).await?;
+
+        let volume: Value = serde_json::from_slice(&body).unwrap_or_default();
+        if let Some(name) = volume["Name"].as_str()
+            && volume["Driver"] == "local"
+        {
+            let map = |key: &str| serde_json::from_value(volume[key].clone()).unwrap_or_default();
+            let settings = VolumeSettings {
+                labels: map("Labels"),
+                options: map("Options"),
+            };
+            self.announce_volume(name, &settings).await;
+        }
+        Ok(Response::from_parts(parts, Body::from(body)))
     }
 
     /// `GET /containers/json` and `/containers/{id}/json`.

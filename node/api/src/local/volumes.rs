@@ -143,6 +143,7 @@ pub(crate) async fn create(
     let store = api.backend.volumes().await?;
     let volume = store.create_volume(&name, &settings).await?;
     api.emit_volume_event("create", &name);
+    api.announce_volume(&name, &volume.settings).await;
     Ok((StatusCode::CREATED, Json(render::volume(&volume, None))))
 }
 

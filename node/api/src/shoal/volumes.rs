@@ -7,6 +7,7 @@ use axum::routing::{delete, get, post};
 use crate::Api;
 use crate::local::images;
 
+mod announcement;
 mod cluster_routes;
 mod move_coordinator;
 mod move_plan;

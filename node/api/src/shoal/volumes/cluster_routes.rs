@@ -43,9 +43,24 @@ pub(super) async fn list(
     Ok(Json(api.volumes_of_nodes(sizes, peer.is_some()).await?))
 }
 
-/// `GET /shoal/data`: lists the volumes in the replicated state, without querying their nodes.
-pub(super) async fn known(State(api): State<Api>) -> Result<Json<Vec<KnownVolume>>, ApiError> {
-    Ok(Json(api.backend.known_volumes().await?))
+#[derive(Debug, Deserialize)]
+pub(super) struct KnownQuery {
+    name: Option<String>,
+    node: Option<String>,
+}
+
+/// `GET /shoal/data`: lists the volumes in the replicated state, without querying their nodes. The parameters select
+/// them by their name and the ID of their node.
+pub(super) async fn known(
+    State(api): State<Api>,
+    Query(KnownQuery { name, node }): Query<KnownQuery>,
+) -> Result<Json<Vec<KnownVolume>>, ApiError> {
+    let mut known = api.backend.known_volumes().await?;
+    known.retain(|volume| {
+        name.as_ref().is_none_or(|name| *name == volume.name)
+            && node.as_ref().is_none_or(|node| *node == volume.node_id)
+    });
+    Ok(Json(known))
 }
 
 #[derive(Debug, Deserialize)]
@@ -105,7 +120,8 @@ pub(super) async fn create(State(api): State<Api>, body: String) -> Result<Statu
     };
 
     let volumes = api.backend.volumes().await?;
-    volumes.create_volume(&request.name, &settings).await?;
+    let volume = volumes.create_volume(&request.name, &settings).await?;
+    api.announce_volume(&volume.name, &volume.settings).await;
     Ok(StatusCode::CREATED)
 }
 
@@ -178,6 +194,7 @@ pub(super) async fn restore(
     let archive = archive.into_data_stream().map_err(io::Error::other).boxed();
     let moves = api.backend.volume_moves().await?;
     moves.restore(&name, archive).await?;
+    api.announce_volume(&name, &VolumeSettings::default()).await;
     Ok(StatusCode::CREATED)
 }
 

@@ -10,4 +10,5 @@ mod prometheus;
 mod proxy;
 pub(crate) mod reach;
 pub(crate) mod slow_clients;
+mod slow_reconnection;
 mod udp;

@@ -69,6 +69,9 @@ pub struct Plan {
     pub may_downgrade: bool,
     /// The nodes to which the kernel may carry packets.
     pub paths: paths::PathPlan,
+    /// True while a restarted daemon lacks the reports of other nodes' tasks. Names are then resolved by this plan, but
+    /// the router keeps what the previous daemon has set up.
+    pub is_partial: bool,
 }
 
 /// A network that containers of this node are attached to.

@@ -57,6 +57,8 @@ struct Entry {
     has_final_report: bool,
     /// True if the container had exited before this daemon started.
     was_found_ended: bool,
+    /// True if it was running then.
+    was_found_running: bool,
 }
 
 /// The agent for all tasks of one node. It does nothing until [`Agent::found`] has listed the existing containers, and
@@ -188,6 +190,7 @@ impl Agent {
             FoundState::Running(running) => {
                 tracing::debug!(task = %task.short(), "adopting a container that was found running");
                 self.adopt.insert(task);
+                entry.was_found_running = true;
                 entry.life.scans.found = self.startups.remove(&task);
                 // A container without a health check is adopted as running, because its ports are not known yet. If the
                 // earlier daemon was still waiting for them to accept connections, that wait has to continue.
@@ -288,6 +291,12 @@ impl Agent {
     /// Returns whether the driver has listed the existing containers.
     pub fn is_listed(&self) -> bool {
         self.listed
+    }
+
+    /// Returns whether a container that was running before this daemon started still runs.
+    pub fn has_found_running(&self) -> bool {
+        let mut entries = self.tasks.values();
+        entries.any(|entry| entry.was_found_running && entry.life.container == Container::Running)
     }
 
     /// Returns whether the preparation of a task's container has finished.
@@ -538,6 +547,7 @@ impl Entry {
             waits_since: None,
             has_final_report: false,
             was_found_ended: false,
+            was_found_running: false,
         }
     }
 

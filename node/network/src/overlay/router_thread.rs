@@ -247,7 +247,7 @@ impl Worker {
                 changed = self.plans.changed() => {
                     changed.ok()?;
                     tokio::time::sleep(DEBOUNCE).await;
-                    self.reconcile_or_log().await;
+                    self.follow_plan().await;
                 }
                 () = sleep_until(self.next_resync.unwrap_or_else(Instant::now)), if self.next_resync.is_some() => {
                     self.reconcile_or_log().await;
@@ -267,6 +267,22 @@ impl Worker {
             open.tunnel.close().await;
         }
         self.stopper.take()
+    }
+
+    /// Applies a changed plan. A partial one would empty service addresses, so it only serves names and streams, unless
+    /// a new container has already needed the router.
+    async fn follow_plan(&mut self) {
+        let plan = self.plans.borrow().clone();
+        if !plan.is_partial || self.has_plan() {
+            return self.reconcile_or_log().await;
+        }
+
+        if let Some(open) = &mut self.open {
+            open.dns.apply(&plan);
+            if let Err(error) = open.dns.start_on_gateways(&plan) {
+                tracing::warn!(%error, "failed to serve names until all tasks are known");
+            }
+        }
     }
 
     async fn reconcile_or_log(&mut self) {

@@ -140,6 +140,11 @@ impl Tasks {
         self.agent.is_listed()
     }
 
+    /// Returns whether containers were running when the daemon started.
+    pub(crate) fn were_found_running(&self) -> bool {
+        self.agent.has_found_running()
+    }
+
     /// Returns the tasks that wait for confirmation from the managers before they start.
     pub(crate) fn fenced(&self) -> &BTreeSet<TaskId> {
         &self.fenced

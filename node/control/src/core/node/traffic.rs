@@ -11,6 +11,7 @@ use shoal_protocol::{NodeId, Now, TaskState, Time};
 use super::tasks::Tasks;
 use crate::core::event::Action;
 use crate::core::membership::nodes::Nodes;
+use crate::membership::view::RESTART_MAX;
 use crate::network::http::isolation::Isolation;
 use crate::network::http::table::{HttpTable, http_table};
 use crate::network::overlay;
@@ -19,7 +20,7 @@ use crate::network::routes::{self, RouteTable};
 use crate::scheduling::guard;
 use crate::state::store::Store;
 
-/// Time for which a node that was just started waits for the task reports of other nodes.
+/// Time for which a node that was just started has no plan at all while it lacks the task reports of other nodes.
 const REPORTS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The tables that were last sent to the shells, and whether they may be out of date.
@@ -78,7 +79,7 @@ impl Traffic {
 
     /// Returns whether a table may be out of date.
     pub(crate) fn is_stale(&self) -> bool {
-        self.is_http_stale || self.are_routes_stale || self.is_overlay_stale
+        self.is_http_stale || self.are_routes_stale || self.is_overlay_stale || self.is_partial()
     }
 
     /// Updates the plan for this node's part of the overlay networks. Returns it if it changed.
@@ -89,12 +90,25 @@ impl Traffic {
         tasks: &Tasks,
         now: Now,
     ) -> Option<Action> {
-        if !self.is_overlay_stale || self.waits_for_reports(store, nodes, tasks, now) {
+        // Before the driver has listed the containers, the plan would lack their addresses.
+        if !tasks.are_listed() {
+            return None;
+        }
+        let lacks_reports = self.lacks_reports(store, nodes, now);
+        if lacks_reports && now.time.since(self.started) < REPORTS_TIMEOUT {
             return None;
         }
 
-        self.is_overlay_stale = false;
-        let plan = self.overlay_plan(store, nodes, tasks);
+        // Only running containers have connections to lose.
+        let is_partial = lacks_reports && tasks.were_found_running();
+        if !std::mem::take(&mut self.is_overlay_stale) && is_partial == self.is_partial() {
+            return None;
+        }
+
+        let plan = overlay::Plan {
+            is_partial,
+            ..self.overlay_plan(store, nodes, tasks)
+        };
         if self.overlay.as_ref() == Some(&plan) {
             return None;
         }
@@ -102,21 +116,26 @@ impl Traffic {
         Some(Action::Overlay(Box::new(plan)))
     }
 
+    fn is_partial(&self) -> bool {
+        self.overlay.as_ref().is_some_and(|plan| plan.is_partial)
+    }
+
     /// Returns whether this node was just started and has not received the reports of all running tasks yet. Until then
     /// its networks stay as they are, because they have worked while no daemon ran.
-    fn waits_for_reports(&self, store: &Store, nodes: &Nodes, tasks: &Tasks, now: Now) -> bool {
-        // Before the driver has listed the containers, the plan would lack their addresses.
-        if !tasks.are_listed() {
-            return true;
-        }
-        if now.time.since(self.started) >= REPORTS_TIMEOUT {
+    fn lacks_reports(&self, store: &Store, nodes: &Nodes, now: Now) -> bool {
+        // The other nodes wait this long for a daemon that restarts.
+        let is_complete = self.overlay.is_some() && !self.is_partial();
+        if is_complete || now.time.since(self.started) >= RESTART_MAX {
             return false;
         }
 
-        // The reports themselves are checked, as a node counts as alive shortly before they arrive.
-        store
-            .listed()
-            .any(|node| !nodes.health(node).is_gone() && has_unreported_task(node, store))
+        // A node without links cannot tell who is gone. The reports themselves are checked, as a node counts as alive
+        // shortly before they arrive.
+        let has_links = !nodes.connected().is_empty();
+        let others = store.listed().filter(|node| *node != self.me);
+        others
+            .filter(|node| !(has_links && nodes.health(*node).is_gone()))
+            .any(|node| has_unreported_task(node, store))
     }
 
     /// Updates the routes of published ports. Returns them if they changed.
@@ -243,13 +262,16 @@ mod tests {
     fn waits(control: &Control, ms: u64) -> bool {
         control
             .traffic
-            .waits_for_reports(control.store(), &control.nodes, &control.tasks, at(ms))
+            .lacks_reports(control.store(), &control.nodes, at(ms))
     }
 
     #[test]
     fn a_node_that_starts_leaves_its_networks_until_it_has_heard_of_all_tasks() {
         let mut control = single_manager(NodeStatus::default());
-        assert!(waits(&control, 1), "its own containers are not known yet");
+        assert_eq!(
+            control.traffic.overlay, None,
+            "its own containers are not known yet"
+        );
         control.handle_event(Event::ContainersFound(Vec::new()), at(1));
         assert!(!waits(&control, 1), "there is nobody else");
         let spec = r#"{"Role":"worker","Availability":"active"}"#.to_owned();
@@ -290,8 +312,10 @@ mod tests {
                 Some(&slot),
             )
             .unwrap();
+        assert!(!waits(&control, 1), "it has already written a plan");
+        control.traffic.overlay = None;
         assert!(waits(&control, 1));
-        assert!(!waits(&control, 2_000), "it does not wait for ever");
+        assert!(!waits(&control, 30_000), "it does not wait for ever");
         run_with_actions(&mut control, &mut Disk::default(), 2, 100);
         control
             .nodes

@@ -27,7 +27,7 @@ use shoal_protocol::docker_api::{
 use shoal_protocol::http::{CheckRequest, CheckResult, HttpRoute, NodeRequests, RenewRequest};
 use shoal_protocol::object::Sealed;
 use shoal_protocol::settings::ClusterSettings;
-use shoal_protocol::spec::{Availability, ServiceSpec};
+use shoal_protocol::spec::{Availability, ContainerSpec, ServiceSpec};
 use shoal_protocol::status::StatusReport;
 use shoal_protocol::token::Role;
 use shoal_protocol::value::NodeStatus;
@@ -312,6 +312,13 @@ pub trait ShoalBackend {
 
     /// Returns the nodes that keep a spare image of a service.
     async fn image_keepers(&self, service: ServiceId) -> Result<BTreeSet<NodeId>, ApiError>;
+
+    /// Returns the containers of a service, current or previous, whose images a node keeps as spares.
+    async fn spares_kept_by(
+        &self,
+        node: NodeId,
+        service: ServiceId,
+    ) -> Result<Vec<ContainerSpec>, ApiError>;
 
     /// Pulls the image of a service of which this node is such a keeper, unless it is present.
     async fn keep_image(&self, service: ServiceId, spec: &ServiceSpec) -> Result<(), ApiError>;

@@ -19,11 +19,11 @@ use super::{PULL_POLL_INTERVAL, Shared, with_timeout};
 /// Timeout for downloading and storing a built image, as for a pull.
 const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
-/// The source of the images built by `shoal stack deploy`, which are in no registry.
+/// The source of the images that were built by `shoal stack deploy` or loaded, and so are in no registry.
 #[async_trait]
 pub trait BuiltImages: Send + Sync {
     /// Returns the image of a task as an archive, or why it is not available.
-    async fn download(&self, task: TaskId) -> Result<TarStream, String>;
+    async fn download(&self, task: TaskId, image: &str) -> Result<TarStream, String>;
 }
 
 impl Shared {
@@ -113,7 +113,7 @@ impl Shared {
         }
 
         let archive = source
-            .download(task)
+            .download(task, image)
             .await
             .map_err(|cause| download_error(image, &cause))?;
         self.driver
@@ -171,15 +171,22 @@ impl Shared {
         }
 
         if only_from_peers {
-            Ok(())
-        } else if is_built(image) {
-            let download = self.download_built(task, image);
-            Ok(with_timeout(DOWNLOAD_TIMEOUT, "download the image", download).await?)
-        } else {
-            tracing::debug!(%task, image, "no peer provided the image; pulling it from the registry");
-            let auth = self.files.credentials(task).await?;
-            Ok(self.driver.pull(image, auth.as_ref(), progress).await?)
+            return Ok(());
         }
+        if spec.lacks_registry() {
+            let download = self.download_built(task, &spec.image);
+            match with_timeout(DOWNLOAD_TIMEOUT, "download the image", download).await {
+                // An image that was loaded may be in a registry too.
+                Err(error) if !is_built(image) => {
+                    tracing::debug!(%task, image, %error, "no manager provided the image");
+                }
+                result => return Ok(result?),
+            }
+        }
+
+        tracing::debug!(%task, image, "no peer provided the image; pulling it from the registry");
+        let auth = self.files.credentials(task).await?;
+        Ok(self.driver.pull(image, auth.as_ref(), progress).await?)
     }
 
     /// Reports progress in steps of 10%, because every report is replicated to all nodes. Never returns.

@@ -45,7 +45,7 @@ use shoal_protocol::http::{CheckRequest, CheckResult, HttpRoute, NodeRequests, R
 use shoal_protocol::lease::LeaseId;
 use shoal_protocol::object::Sealed;
 use shoal_protocol::settings::CERTIFICATE_DEFAULT;
-use shoal_protocol::spec::{Availability, ServiceSpec};
+use shoal_protocol::spec::{Availability, ContainerSpec, ServiceSpec};
 use shoal_protocol::status::StatusReport;
 use shoal_protocol::value::NodeStatus;
 use shoal_protocol::write::{Write, WriteError, Written};
@@ -716,6 +716,18 @@ impl ShoalBackend for NodeBackend {
     async fn image_keepers(&self, service: ServiceId) -> Result<BTreeSet<NodeId>, ApiError> {
         self.read_control(move |control, _| {
             Keepers::new(control.store(), |node| control.nodes().health(node)).of(service)
+        })
+        .await
+    }
+
+    async fn spares_kept_by(
+        &self,
+        node: NodeId,
+        service: ServiceId,
+    ) -> Result<Vec<ContainerSpec>, ApiError> {
+        self.read_control(move |control, _| {
+            Keepers::new(control.store(), |node| control.nodes().health(node))
+                .kept_by(node, service)
         })
         .await
     }

@@ -23,10 +23,10 @@ pub(super) struct FromManagers(pub(super) LoopHandle);
 
 #[async_trait]
 impl BuiltImages for FromManagers {
-    async fn download(&self, task: TaskId) -> Result<TarStream, String> {
+    async fn download(&self, task: TaskId, image: &str) -> Result<TarStream, String> {
         let mut cause = "no other manager is reachable".to_owned();
         for manager in self.managers().await {
-            match self.request(manager, task).await {
+            match self.request(manager, task, image).await {
                 Ok(archive) => return Ok(archive),
                 Err(error) => {
                     tracing::debug!(%manager, %task, %error, "failed to get a built image from a manager");
@@ -56,15 +56,20 @@ impl FromManagers {
         managers.await.ok().flatten().unwrap_or_default()
     }
 
-    async fn request(&self, manager: NodeId, task: TaskId) -> Result<TarStream, ApiError> {
+    async fn request(
+        &self,
+        manager: NodeId,
+        task: TaskId,
+        image: &str,
+    ) -> Result<TarStream, ApiError> {
         let transport = self
             .0
             .read_member(|member| Ok(member.shells().transport))
             .await?;
-        let request = Request::get(format!("/tasks/{task}/image"))
+        let request = Request::get(format!("/tasks/{task}/image?image={image}"))
             .header(header::HOST, "shoal")
             .body(Body::empty())
-            .expect("an ID is valid in a path");
+            .map_err(|error| ApiError::internal(error.to_string()))?;
 
         let response = call_peer(&transport, manager, request).await?;
         let status = response.status();

@@ -521,6 +521,16 @@ impl ContainerSpec {
             .unwrap_or(&self.image)
     }
 
+    /// Returns true if a task gets a secret, which it may then print or put into a process's arguments.
+    pub fn has_secrets(&self) -> bool {
+        !self.secrets.is_empty()
+    }
+
+    /// Returns true if the image was built by a deployment or loaded into nodes, so that no registry may have it.
+    pub fn lacks_registry(&self) -> bool {
+        crate::image::is_built(&self.image) || !self.image_ids().is_empty()
+    }
+
     /// Returns the image IDs that a task may run; empty if any is allowed.
     pub fn image_ids(&self) -> Vec<&str> {
         self.resolved_images

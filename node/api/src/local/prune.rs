@@ -18,6 +18,7 @@ use super::images::delete_response;
 use crate::render::container_state;
 use crate::server::filters::Filters;
 use crate::server::query::is_true;
+use crate::snapshot::{Selector, SnapshotQuery};
 use crate::{Api, ApiError};
 
 /// The filter keys that prune requests have in common.
@@ -41,11 +42,31 @@ pub(crate) async fn images(
         && !filters.any("dangling", |value| is_true(Some(value)));
     let is_selected = predicate(&filters, api.backend.now())?;
 
+    // The spare of a loaded image has no tag, and may be its last copy. Outside a cluster there are no services.
+    let all_services = SnapshotQuery {
+        services: Selector::All,
+        ..SnapshotQuery::default()
+    };
+    let snapshot = api.backend.snapshot(all_services).await;
+    let services = snapshot
+        .map(|snapshot| snapshot.services)
+        .unwrap_or_default();
+    let is_pinned = |id: &str| {
+        let mut specs = services.iter().flat_map(|service| {
+            [
+                Some(&service.object.spec),
+                service.object.previous_spec.as_ref(),
+            ]
+        });
+        specs.any(|spec| spec.is_some_and(|spec| spec.contains(id)))
+    };
+
     let inventory = api.backend.inventory().await?;
     let before = inventory.image_details().await?;
     let mut deleted = Vec::new();
     for image in &before {
-        let is_prunable = includes_tagged || image.info.tags.is_empty();
+        let is_dangling = image.info.tags.is_empty() && !is_pinned(&image.info.id);
+        let is_prunable = includes_tagged || is_dangling;
         if !is_prunable || !is_selected(image.info.created, &image.labels()) {
             continue;
         }

@@ -10,9 +10,10 @@ use futures::{StreamExt, TryStreamExt, stream};
 use serde::Deserialize;
 use serde_json::Value;
 use shoal_control::limits::quota::Limits;
-use shoal_protocol::ServiceId;
 use shoal_protocol::image::{Reference, is_built};
+use shoal_protocol::spec::ContainerSpec;
 use shoal_protocol::spec::validate::read_template;
+use shoal_protocol::{NodeId, ServiceId};
 
 use crate::server::caller::FromPeer;
 use crate::server::fan_out::{CONCURRENT_NODES_MAX, query_node};
@@ -76,30 +77,41 @@ pub(super) async fn distribute(
     Ok(Json(warnings))
 }
 
-/// `GET /tasks/{id}/image`: returns the archive of a task's built image. Only the task's node may fetch it.
+#[derive(Debug, Deserialize)]
+pub(super) struct ImageQuery {
+    /// Selects among the images of a service. Daemons before 0.7 do not send it.
+    image: Option<String>,
+}
+
+/// `GET /tasks/{id}/image`: returns the archive of an image that was built or loaded, for the node of a task. A node
+/// that keeps a spare may name any task of the service, or its stand-in.
 pub(super) async fn of_task(
     State(api): State<Api>,
     Path(name): Path<String>,
+    Query(query): Query<ImageQuery>,
     peer: Option<Extension<FromPeer>>,
 ) -> Result<Body, ApiError> {
-    let (_, view) = api.task(&name).await?;
-    let peer = match peer {
-        Some(Extension(FromPeer(node, _))) if view.task.node == Some(node) => node,
-        Some(_) | None => {
-            return Err(ApiError::new(
-                StatusCode::FORBIDDEN,
-                "only a task's node may fetch its image; use 'shoal image save'",
-            ));
-        }
+    let forbidden = || {
+        let text = "only a task's node may fetch its image; use 'shoal image save'";
+        ApiError::new(StatusCode::FORBIDDEN, text)
+    };
+    let Some(Extension(FromPeer(peer, _))) = peer else {
+        return Err(forbidden());
     };
 
-    let template = view
-        .task
-        .template
-        .json()
-        .and_then(|json| read_template(json).ok());
-    let template = template.ok_or_else(|| ApiError::not_found("template of task", &name))?;
-    let image = parse_built(&template.container_spec.image)?;
+    let mut containers = containers_for(&api, peer, &name).await?.into_iter();
+    let container = containers
+        .find(|container| {
+            query
+                .image
+                .as_ref()
+                .is_none_or(|image| *image == container.image)
+        })
+        .ok_or_else(forbidden)?;
+    let image = match find_loaded(&api, &container).await? {
+        Some(loaded) => loaded,
+        None => parse_built(&container.image)?,
+    };
 
     let permit = api.image_transfer_permits.acquire(peer).await;
     let archive = save(&api, &image).await?.into_data_stream();
@@ -107,6 +119,42 @@ pub(super) async fn of_task(
     Ok(Body::from_stream(archive.inspect(move |_| {
         let _held = &permit;
     })))
+}
+
+/// Returns the containers whose images a node may fetch on behalf of a task, or of a service's stand-in.
+async fn containers_for(
+    api: &Api,
+    node: NodeId,
+    task: &str,
+) -> Result<Vec<ContainerSpec>, ApiError> {
+    let Ok((_, view)) = api.task(task).await else {
+        let service = task
+            .parse()
+            .map_err(|_| ApiError::not_found("task", task))?;
+        return api.backend.spares_kept_by(node, service).await;
+    };
+    if view.task.node != Some(node) {
+        return api.backend.spares_kept_by(node, view.service).await;
+    }
+
+    let json = view.task.template.json();
+    let template = json.and_then(|json| read_template(json).ok());
+    let template = template.ok_or_else(|| ApiError::not_found("template of task", task))?;
+    Ok(vec![template.container_spec])
+}
+
+/// Returns the tag of a container's image, if it names the image here that the service has pinned by its ID.
+async fn find_loaded(api: &Api, container: &ContainerSpec) -> Result<Option<Reference>, ApiError> {
+    let Some(reference) = Reference::parse(&container.image).map(Reference::with_default_tag)
+    else {
+        return Ok(None);
+    };
+
+    let (ids, tag) = (container.image_ids(), reference.tagged());
+    let is_pinned = api.backend.images().await?.iter().any(|image| {
+        ids.contains(&image.id.as_str()) && tag.as_ref().is_some_and(|tag| image.tags.contains(tag))
+    });
+    Ok(is_pinned.then_some(reference))
 }
 
 /// Parses the reference of a built image. A reference consists of characters that need no escaping in a URL.

@@ -502,6 +502,14 @@ impl ShoalBackend for FakeBackend {
         Ok(false)
     }
 
+    async fn spares_kept_by(
+        &self,
+        _: NodeId,
+        _: ServiceId,
+    ) -> Result<Vec<shoal_protocol::spec::ContainerSpec>, ApiError> {
+        Ok(Vec::new())
+    }
+
     async fn image_keepers(&self, _: ServiceId) -> Result<BTreeSet<NodeId>, ApiError> {
         Ok(BTreeSet::new())
     }

@@ -31,12 +31,12 @@ fn without_registry(lab: &Lab) -> Result<()> {
     registry
         .shoal(lab.node(1), MARKER, &[&CREATE[..], &http].concat())?
         .success()?;
-    wait_for_two_copies(lab)?;
+    wait_for_copies(lab, 2)?;
     registry.stop()?;
 
     for _ in 0..2 {
         crash_the_tasks_node(lab)?;
-        wait_for_two_copies(lab)?;
+        wait_for_copies(lab, 2)?;
     }
     Ok(())
 }
@@ -55,9 +55,49 @@ fn loaded_once(lab: &Lab) -> Result<()> {
     shoal.ok(&["image", "load", "-i", &archive.to_string_lossy()])?;
     let ports = format!("{PUBLISHED}:80");
     shoal.ok(&[&CREATE[..], &["--name", "http", "-p", &ports, IMAGE]].concat())?;
-    wait_for_two_copies(lab)?;
+    wait_for_copies(lab, 2)?;
 
     crash_the_tasks_node(lab)
+}
+
+#[test]
+#[ignore = "needs root"]
+fn the_last_survivor_has_a_loaded_image_although_it_joined_later() -> Result<()> {
+    let cluster = cluster(3, Driver::Embedded, |_| {})?;
+    check(&cluster, join_late(&cluster))
+}
+
+#[test]
+#[ignore = "needs root and Docker Engine"]
+fn the_last_survivor_has_a_loaded_image_with_an_engine() -> Result<()> {
+    let cluster = cluster(3, Driver::Docker, |_| {})?;
+    check(&cluster, join_late(&cluster))
+}
+
+fn join_late(lab: &Lab) -> Result<()> {
+    lab.form()?;
+    lab.node(3).stop()?;
+    let shoal = lab.node(1).shoal();
+    let archive = repository().join("target/demo/whoami.tar");
+    shoal.ok(&["image", "load", "-i", &archive.to_string_lossy()])?;
+    let http = ["--name", "http", "--update-order", "start-first", IMAGE];
+    shoal.ok(&[&CREATE[..], &http].concat())?;
+
+    shoal.ok(&["service", "scale", "http=0"])?;
+
+    // No task has the image meanwhile, and its spare must not count as dangling.
+    lab.node(3).start_and_wait(WAIT)?;
+    wait_for_copies(lab, 3)?;
+    lab.node(3).shoal().ok(&["image", "prune", "--force"])?;
+    ensure!(!lab.node(3).shoal().json(&["image", "ls"])?.is_empty());
+
+    shoal.ok(&["service", "scale", "http=1"])?;
+    lab.node(1).crash()?;
+    lab.node(2).crash()?;
+    wait_until("the last node runs the task", WAIT, || {
+        Ok(!lab.node(3).tasks().is_empty())
+    })?;
+    Ok(())
 }
 
 fn crash_the_tasks_node(lab: &Lab) -> Result<()> {
@@ -66,15 +106,15 @@ fn crash_the_tasks_node(lab: &Lab) -> Result<()> {
     wait_healthy(lab, 1, &[])
 }
 
-fn wait_for_two_copies(lab: &Lab) -> Result<()> {
+fn wait_for_copies(lab: &Lab, count: usize) -> Result<()> {
     let has_image = |node: &Node<'_>| {
         node.shoal()
             .json(&["image", "ls"])
             .is_ok_and(|images| !images.is_empty())
     };
-    wait_until("two nodes have the image", WAIT, || {
+    wait_until(&format!("{count} nodes have the image"), WAIT, || {
         let copies = lab.running().filter(has_image).count();
-        ensure!(copies >= 2, "{copies} have it");
+        ensure!(copies >= count, "{copies} have it");
         Ok(true)
     })?;
     Ok(())

@@ -9,7 +9,7 @@ use shoal_protocol::image::{Reference, is_built};
 use shoal_protocol::spec::mount::MountKind;
 use shoal_protocol::spec::{ContainerSpec, ServiceSpec};
 use shoal_protocol::token::Role;
-use shoal_protocol::{Kind, NodeId, ServiceId};
+use shoal_protocol::{NodeId, ServiceId};
 
 use super::Scene;
 use super::fate::Fate;
@@ -68,20 +68,19 @@ impl Needs {
 
         let names = names_of(container);
         // A node can get a missing image in three ways. Nodes without Docker Engine share pinned images with each
-        // other, managers serve built images, and a registry has those that were neither loaded nor built.
+        // other, managers serve those that were built or loaded, and a registry has the rest.
         let is_shared = !images::pins(container).is_empty()
             && nodes
                 .iter()
                 .any(|&(id, node)| !node.has_engine && has_image(scene, id, &names));
-        let is_on_manager = is_built(&container.image)
+        let is_on_manager = container.lacks_registry()
             && nodes
                 .iter()
                 .any(|&(id, node)| node.role == Role::Manager && has_image(scene, id, &names));
-        let has_registry = container.image_ids().is_empty() && !is_built(&container.image);
 
-        let has_secrets = container.files().any(|file| file.kind == Kind::Secret);
         let mut needs = Self {
-            lacks_secrets: has_secrets && nodes.iter().all(|(_, node)| node.role != Role::Manager),
+            lacks_secrets: container.has_secrets()
+                && nodes.iter().all(|(_, node)| node.role != Role::Manager),
             ..Self::default()
         };
 
@@ -96,7 +95,7 @@ impl Needs {
                 has_image(scene, id, &names) || is_on_manager || (is_shared && !node.has_engine);
             if let Some(path) = missing_bind_source(scene, id, container) {
                 needs.unfit.insert(id, Lack::BindSource(path.clone()));
-            } else if !gets_image && !has_registry {
+            } else if !gets_image && container.lacks_registry() {
                 needs.unfit.insert(id, Lack::Image(container.image.clone()));
             } else if !gets_image {
                 needs.pulling.insert(id);

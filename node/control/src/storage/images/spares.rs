@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use shoal_protocol::spec::{ContainerSpec, ServiceSpec, validate};
-use shoal_protocol::value::SlotTask;
+use shoal_protocol::value::{ServiceObject, SlotTask};
 use shoal_protocol::{Level, NodeId, ServiceId, TaskId};
 
 use super::{digest_of, pins};
@@ -17,6 +17,8 @@ use crate::state::store::Store;
 
 /// Minimum number of nodes that have the image of each service.
 const COPIES_MIN: usize = 2;
+/// The same for an image that no registry has. In a cluster of up to this size, any node may be the last one left.
+const COPIES_WITHOUT_REGISTRY: usize = 16;
 
 /// An image that a node should have.
 #[derive(Debug, Clone, PartialEq)]
@@ -78,32 +80,70 @@ impl<'a> Keepers<'a> {
             .chain(running.iter().copied())
             .collect();
 
-        if all.len() < COPIES_MIN {
+        let copies = if spec.task_template.container_spec.lacks_registry() {
+            COPIES_WITHOUT_REGISTRY
+        } else {
+            COPIES_MIN
+        };
+        if all.len() < copies {
             let others: Vec<NodeId> = self
                 .ring(service, spec)
                 .filter(|node| !all.contains(node))
-                .take(COPIES_MIN - all.len())
+                .take(copies - all.len())
                 .collect();
             all.extend(others);
         }
         &all - &running
     }
 
-    /// Returns the images that a node should keep. An image counts once a task has it, so that the registry is asked
-    /// for it only once, and never for one that does not exist.
+    /// Returns the images that a node should keep. One from a registry counts once a task has it, so that the registry
+    /// is asked for it only once, and never for one that does not exist.
     pub fn spares_of(&self, node: NodeId) -> Vec<Spare> {
         let mut spares = Vec::new();
         for (service, _, spec) in self.store.services() {
-            if self.of(service).contains(&node)
-                && let Some(task) = self.prepared_tasks(service, spec).next()
-            {
-                spares.push(Spare {
-                    task: task.id,
-                    container: spec.task_template.container_spec.clone(),
-                });
+            let container = &spec.task_template.container_spec;
+            if self.of(service).contains(&node) {
+                let prepared = self.prepared_tasks(service, spec).next();
+                let without_task = container.lacks_registry().then(|| stand_in(service));
+                let task = prepared.map(|task| task.id).or(without_task);
+                spares.extend(task.map(|task| Spare {
+                    task,
+                    container: container.clone(),
+                }));
             }
+
+            spares.extend(self.previous_kept_by(node, service).map(|container| Spare {
+                task: stand_in(service),
+                container,
+            }));
         }
         spares
+    }
+
+    /// Returns the container of a service's previous spec if no registry has its image, and the node keeps that for a
+    /// rollback.
+    fn previous_kept_by(&self, node: NodeId, service: ServiceId) -> Option<ContainerSpec> {
+        // The text search only avoids parsing: it finds the ID of an image, and the tag of a built one.
+        let json = self.store.service(service)?.previous_spec.as_ref();
+        let json = json.filter(|json| json.contains("\"sha256:") || json.contains(":shoal-"))?;
+        let spec = ServiceSpec::read(json).ok()?;
+
+        let mut keepers = self.ring(service, &spec).take(COPIES_WITHOUT_REGISTRY);
+        let container = &spec.task_template.container_spec;
+        (container.lacks_registry() && keepers.any(|keeper| keeper == node))
+            .then(|| container.clone())
+    }
+
+    /// Returns the containers of a service whose images a node keeps as spares.
+    pub fn kept_by(&self, node: NodeId, service: ServiceId) -> Vec<ContainerSpec> {
+        let spec = self.store.service_spec(service);
+        let current = spec
+            .filter(|_| self.of(service).contains(&node))
+            .map(|spec| spec.task_template.container_spec.clone());
+        current
+            .into_iter()
+            .chain(self.previous_kept_by(node, service))
+            .collect()
     }
 
     /// Returns the nodes that probably have the image with this digest, in the order in which `me` asks them.
@@ -111,10 +151,7 @@ impl<'a> Keepers<'a> {
         let mut with_tasks = BTreeSet::new();
         let mut with_spares = BTreeSet::new();
         for (service, object, spec) in self.store.services() {
-            let previous_spec = object.previous_spec.as_ref();
-            let mentions_digest = object.spec.contains(digest)
-                || previous_spec.is_some_and(|spec| spec.contains(digest));
-            if !mentions_digest {
+            if !mentions(object, digest) {
                 continue;
             }
 
@@ -141,9 +178,12 @@ impl<'a> Keepers<'a> {
         let mut tasks = self.store.slots_on(node);
         let mut services = self.store.services();
         tasks.any(|(service, _, task)| self.runs_image(service, task, digest))
-            || services.any(|(service, _, spec)| {
-                has_pin(&spec.task_template.container_spec, digest)
-                    && self.of(service).contains(&node)
+            || services.any(|(service, object, _)| {
+                mentions(object, digest)
+                    && self
+                        .kept_by(node, service)
+                        .iter()
+                        .any(|kept| has_pin(kept, digest))
             })
     }
 
@@ -209,6 +249,12 @@ impl<'a> Keepers<'a> {
         let node = Node::new(spec, self.store.node_status(id));
         node.ready && !node.is_drained() && request.matches_node(id, &node)
     }
+}
+
+/// Returns whether a digest occurs in a service's spec or in its previous one.
+fn mentions(service: &ServiceObject, digest: &str) -> bool {
+    let previous = service.previous_spec.as_ref();
+    service.spec.contains(digest) || previous.is_some_and(|spec| spec.contains(digest))
 }
 
 fn has_pin(container: &ContainerSpec, digest: &str) -> bool {

@@ -11,11 +11,13 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
+use shoal_containers::clock::wall_now;
 use shoal_containers::driver::secrets::{FileError, TaskFiles};
-use shoal_containers::driver::{Driver, DriverError, Exit, HealthReport, shortened};
+use shoal_containers::driver::{Driver, DriverError, Exit, FailedCheck, HealthReport, shortened};
 use shoal_control::core::AccessError;
 use shoal_control::limits::backoff;
 use shoal_control::storage::images::spares::Spare;
+use shoal_control::task::health::HealthStatus;
 use shoal_control::task::{ContainerPlan, DriverCall, DriverReport, PreStop, Running};
 use shoal_protocol::TaskId;
 use shoal_protocol::spec::image_volumes::Owner;
@@ -26,10 +28,12 @@ use tokio::sync::{AcquireError, Semaphore, mpsc, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::Instrument;
 
+use self::failed_checks::FailedChecks;
 pub use self::image_pull::BuiltImages;
 use crate::connection_tracker::ConnectionTracker;
 
 mod connection_drain;
+mod failed_checks;
 mod image_pull;
 mod log_archiving;
 mod port_probe;
@@ -127,6 +131,7 @@ impl Agent {
             cancelled: cancelled.clone(),
             tasks: Mutex::default(),
             archiver: OnceLock::new(),
+            failed_checks: FailedChecks::default(),
         });
 
         AgentHandle {
@@ -158,6 +163,7 @@ struct Shared {
     cancelled: CancellationToken,
     tasks: Mutex<Tasks>,
     archiver: OnceLock<log_archiving::Archiver>,
+    failed_checks: FailedChecks,
 }
 
 #[derive(Default)]
@@ -178,6 +184,8 @@ struct Worker {
 
 struct ExitWatch {
     exit_reported: watch::Receiver<bool>,
+    /// False from just before the container's secrets and configs are removed.
+    has_files: bool,
     cancelled: CancellationToken,
 }
 
@@ -284,6 +292,12 @@ impl AgentHandle {
         self.shared.find_obstacle(spec, pull_error).await
     }
 
+    /// Returns the check that made a task's container unhealthy, or keeps it from starting, if this daemon has seen it.
+    pub async fn failed_check(&self, task: TaskId) -> Option<FailedCheck> {
+        let starting = self.shared.check_while_starting(task).await;
+        starting.or_else(|| self.shared.failed_checks.of(task))
+    }
+
     /// Watches a container that is already running.
     pub fn adopt(&self, task: TaskId) {
         self.shared.watch(task);
@@ -379,6 +393,10 @@ impl Shared {
             );
         }
 
+        if let Some(check) = self.check_while_starting(task).await {
+            self.failed_checks.add(task, check);
+        }
+
         let limit = grace.saturating_add(self.timeouts.stop_extra);
         match with_timeout(limit, "stop", self.driver.stop(task)).await {
             Ok(()) | Err(DriverError::NoSuchTask(_)) => {
@@ -397,10 +415,10 @@ impl Shared {
 
         match with_timeout(self.timeouts.remove, "remove", self.driver.remove(task)).await {
             Ok(()) | Err(DriverError::NoSuchTask(_)) => {
-                self.files.remove(task);
                 if let Some(watched) = self.lock().watched.remove(&task) {
                     watched.cancelled.cancel();
                 }
+                self.files.remove(task);
                 DriverReport::Removed
             }
             Err(error) => failure_report(task, "remove", &error),
@@ -512,6 +530,7 @@ impl Shared {
         let cancelled = self.cancelled.child_token();
         let watched = ExitWatch {
             exit_reported,
+            has_files: true,
             cancelled: cancelled.clone(),
         };
         tasks.watched.insert(task, watched);
@@ -531,6 +550,9 @@ impl Shared {
             never = self.watch_health(task) => match never {},
         };
 
+        if let Some(watched) = self.lock().watched.get_mut(&task) {
+            watched.has_files = false;
+        }
         self.files.remove(task);
         self.tracker.notify_exit(task);
         self.report(task, DriverReport::Exited { code, error })
@@ -548,6 +570,16 @@ impl Shared {
                 Ok(Some(HealthReport { status, output })) => {
                     last_status = Some(status);
                     retries = 0;
+
+                    let output = self.files.mask_secrets(task, &output);
+                    if status == HealthStatus::Unhealthy {
+                        let check = FailedCheck {
+                            time: wall_now(),
+                            output: output.clone(),
+                            is_fatal: true,
+                        };
+                        self.failed_checks.add(task, check);
+                    }
                     self.report(task, DriverReport::Health { status, output })
                         .await;
                 }

@@ -121,7 +121,7 @@ pub(crate) async fn logs(
 
 async fn read_log(client: &Client, task: &str) -> Result<String, CliError> {
     let path = format!(
-        "/tasks/{}/logs?stdout=1&stderr=1&ending=1&tail={LOG_LINES}",
+        "/tasks/{}/logs?stdout=1&stderr=1&ending=1&check=1&tail={LOG_LINES}",
         escape(task)
     );
     let mut body = Vec::new();

@@ -12,7 +12,7 @@ use shoal_containers::driver::exec::{ExecProcess, Program};
 use shoal_containers::driver::inventory::Inventory;
 use shoal_containers::driver::volumes::Volumes;
 use shoal_containers::driver::{
-    DriverError, ImageInfo, LogLine, LogQuery, Processes, RemovedImage,
+    DriverError, FailedCheck, ImageInfo, LogLine, LogQuery, Processes, RemovedImage,
 };
 use shoal_containers::log_archive::LogArchive;
 use shoal_control::network::overlay::Attachment;
@@ -202,6 +202,9 @@ pub trait LocalBackend {
 pub trait LogsBackend {
     /// Returns the output of a task of this node.
     async fn logs(&self, task: TaskId, query: LogQuery) -> Result<LogLines, DriverError>;
+
+    /// Returns the health check that made a task of this node unhealthy or keeps it from starting, if it is still known.
+    async fn failed_check(&self, task: TaskId) -> Option<FailedCheck>;
 
     /// Returns the archived output of this node's tasks whose containers have been removed.
     fn log_archive(&self) -> Arc<LogArchive>;

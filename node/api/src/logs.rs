@@ -8,7 +8,7 @@ use std::time::Duration;
 use axum::Extension;
 use axum::body::Body;
 use axum::extract::{Path, Query, State};
-use axum::http::{HeaderMap, StatusCode, header};
+use axum::http::{Extensions, HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures::{StreamExt, stream};
@@ -19,7 +19,7 @@ use shoal_protocol::token::Role;
 use shoal_protocol::{ServiceId, TaskId, WallTime};
 
 use self::reader::{LogReader, ReaderGroup};
-use crate::server::caller::FromPeer;
+use crate::server::caller::{Caller, FromPeer};
 use crate::server::frames::{self, Frames};
 use crate::server::query::{is_true, parse_timestamp};
 use crate::snapshot::{Snapshot, SnapshotQuery, TaskSelector};
@@ -51,6 +51,7 @@ pub(super) struct LogsQuery {
     details: Option<String>,
     until: Option<String>,
     ending: Option<String>,
+    check: Option<String>,
 }
 
 /// The parsed parameters of a `logs` call.
@@ -62,6 +63,8 @@ struct LogOptions {
     details: bool,
     /// True if the log of a task that has ended gets a last line with the cause.
     ending: bool,
+    /// True if the log of a task gets a line with the output of a failed health check that its error lacks.
+    check: bool,
     query: LogQuery,
     /// Excludes lines that were written later; `None` means no limit.
     until: Option<WallTime>,
@@ -85,6 +88,7 @@ impl LogOptions {
             timestamps: is_true(query.timestamps.as_deref()),
             details: is_true(query.details.as_deref()),
             ending: is_true(query.ending.as_deref()),
+            check: is_true(query.check.as_deref()),
             query: LogQuery {
                 tail,
                 since,
@@ -96,8 +100,11 @@ impl LogOptions {
 
     /// Parses the parameters of calls about tasks and services, which do not support `until`. Source: Docker Engine API
     /// v1.50.
-    fn parse_for_tasks(query: &LogsQuery) -> Result<Self, ApiError> {
-        let options = Self::parse(query)?;
+    fn parse_for_tasks(query: &LogsQuery, caller: &Caller) -> Result<Self, ApiError> {
+        let mut options = Self::parse(query)?;
+        // Masking finds only the usual spellings of a secret.
+        options.check &= !caller.read_only;
+
         match options.until {
             None => Ok(options),
             Some(_) => Err(ApiError::invalid(
@@ -122,7 +129,7 @@ impl LogOptions {
         };
 
         format!(
-            "follow={}&stdout={}&stderr={}&timestamps={}&details={}&since={}.{:09}&tail={}",
+            "follow={}&stdout={}&stderr={}&timestamps={}&details={}&since={}.{:09}&tail={}{}",
             u8::from(self.query.follow),
             u8::from(self.stdout),
             u8::from(self.stderr),
@@ -130,7 +137,8 @@ impl LogOptions {
             u8::from(self.details),
             since / 1_000_000_000,
             since % 1_000_000_000,
-            tail
+            tail,
+            if self.check { "&check=1" } else { "" }
         )
     }
 }
@@ -156,8 +164,9 @@ pub(super) async fn task_logs(
     Query(query): Query<LogsQuery>,
     peer: Option<Extension<FromPeer>>,
     headers: HeaderMap,
+    extensions: Extensions,
 ) -> Result<Response, ApiError> {
-    let options = LogOptions::parse_for_tasks(&query)?;
+    let options = LogOptions::parse_for_tasks(&query, &Caller::from_extensions(&extensions))?;
     let (Snapshot { me, .. }, task) = api.task(&name).await?;
 
     if let Some(Extension(from)) = peer {
@@ -196,6 +205,7 @@ pub(super) async fn tail(api: Api, task: &str, lines: usize) -> Result<Frames, A
         timestamps: false,
         details: false,
         ending: true,
+        check: false,
         query,
         until: None,
     };
@@ -248,8 +258,9 @@ pub(super) async fn service_logs(
     State(api): State<Api>,
     Path(name): Path<String>,
     Query(query): Query<LogsQuery>,
+    extensions: Extensions,
 ) -> Result<Response, ApiError> {
-    let options = LogOptions::parse_for_tasks(&query)?;
+    let options = LogOptions::parse_for_tasks(&query, &Caller::from_extensions(&extensions))?;
     let (_, service) = api.service(&name, false).await?;
 
     let group = ReaderGroup::new(CONCURRENT_OPENS_MAX);
@@ -383,6 +394,7 @@ mod tests {
     fn options_are_encoded_for_a_peer() {
         let options = LogOptions {
             ending: false,
+            check: false,
             stdout: true,
             stderr: false,
             timestamps: true,

@@ -14,4 +14,5 @@ pub(crate) mod query;
 mod read_only;
 pub(crate) mod relay;
 pub(crate) mod session;
+mod task_privacy;
 pub(crate) mod unsupported;

@@ -9,6 +9,7 @@ use shoal_protocol::docker_api::VirtualIp;
 use shoal_protocol::object::network::INGRESS;
 use shoal_protocol::object::{Kind, ObjectHead};
 use shoal_protocol::record::SlotName;
+use shoal_protocol::spec::validate::read_template;
 use shoal_protocol::spec::{NodeSpec, ServiceSpec};
 use shoal_protocol::status::UnderReplicatedService;
 use shoal_protocol::token::Role;
@@ -263,6 +264,13 @@ impl TaskView {
     /// Returns the task's state, combined from all that this node knows.
     pub fn state(&self) -> TaskState {
         effective_state(&self.task, self.report.as_ref(), self.node_down)
+    }
+
+    /// Returns false if the task is known to have no secrets.
+    pub fn may_have_secrets(&self) -> bool {
+        let json = self.task.template.json();
+        let template = json.and_then(|json| read_template(json).ok());
+        template.is_none_or(|template| template.container_spec.has_secrets())
     }
 
     /// Returns the desired state. For the tasks of jobs it is `Complete`, by which Docker's clients recognise them.

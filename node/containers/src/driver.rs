@@ -33,6 +33,7 @@ pub mod exec;
 pub(crate) mod image_volumes;
 pub mod images;
 pub mod inventory;
+mod masking;
 pub mod metrics;
 pub mod path_lookup;
 pub mod persistent_data;
@@ -232,6 +233,16 @@ pub struct HealthReport {
     pub status: HealthStatus,
     /// Output of the last check, at most [`shoal_control::task::health::OUTPUT_BYTES_MAX`] bytes.
     pub output: String,
+}
+
+/// The last health check of a container that became unhealthy, or has never been healthy.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FailedCheck {
+    pub time: WallTime,
+    /// Its output, in which the values of the task's secrets are masked.
+    pub output: String,
+    /// True if it made the container unhealthy.
+    pub is_fatal: bool,
 }
 
 /// The resources that a node offers to tasks.

@@ -21,7 +21,9 @@ use shoal_containers::driver::container_manager::ContainerManager;
 use shoal_containers::driver::exec::{ExecProcess, Program};
 use shoal_containers::driver::inventory::Inventory;
 use shoal_containers::driver::volumes::Volumes;
-use shoal_containers::driver::{Driver, DriverError, ImageInfo, LogQuery, Processes, RemovedImage};
+use shoal_containers::driver::{
+    Driver, DriverError, FailedCheck, ImageInfo, LogQuery, Processes, RemovedImage,
+};
 use shoal_containers::embedded::LazyStorage;
 use shoal_containers::log_archive::LogArchive;
 use shoal_control::core::volumes::with_facts;
@@ -558,6 +560,13 @@ impl LogsBackend for NodeBackend {
     async fn logs(&self, task: TaskId, query: LogQuery) -> Result<LogLines, DriverError> {
         let driver = self.driver().await.ok_or(DriverError::NoSuchTask(task))?;
         driver.logs(task, query).await
+    }
+
+    async fn failed_check(&self, task: TaskId) -> Option<FailedCheck> {
+        let agent = self
+            .event_loop
+            .read_member(|member| Ok(member.agent.clone()));
+        agent.await.ok()?.failed_check(task).await
     }
 
     fn log_archive(&self) -> Arc<LogArchive> {

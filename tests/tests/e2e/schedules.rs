@@ -1,5 +1,5 @@
 //! What a cluster does by the clock: jobs, rebalancing and alerts.
 
-mod alerts;
+pub(crate) mod alerts;
 mod jobs;
 mod rebalance;

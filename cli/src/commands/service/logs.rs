@@ -202,11 +202,11 @@ async fn read_source(
     args: &LogOptions,
     items: &Sender<Item>,
 ) -> Result<(), CliError> {
+    let own_lines = u8::from(!args.raw);
     let path = format!(
-        "{}?follow={}&stdout=1&stderr=1&details=1&timestamps=1&ending={}&tail={}&since={}",
+        "{}?follow={}&stdout=1&stderr=1&details=1&timestamps=1&ending={own_lines}&check={own_lines}&tail={}&since={}",
         source.path,
         u8::from(args.follow),
-        u8::from(!args.raw),
         args.tail,
         args.since.as_deref().unwrap_or("0")
     );

@@ -1,6 +1,6 @@
-//! The line that ends the log of a task with the cause of its end. Pure.
+//! The lines that end the log of a task with the cause of its end. Pure.
 
-use shoal_containers::driver::LogQuery;
+use shoal_containers::driver::{FailedCheck, LogQuery};
 use shoal_protocol::{TaskState, WallTime};
 
 use crate::render::message_and_error;
@@ -14,12 +14,7 @@ pub(super) fn of_task(
     opened: WallTime,
 ) -> Option<(WallTime, String)> {
     let time = task.report.as_ref()?.since;
-    let since = if query.tail == Some(0) {
-        Some(opened)
-    } else {
-        query.since
-    };
-    if since.is_some_and(|since| time < since) {
+    if !is_requested(time, query, opened) {
         return None;
     }
 
@@ -39,4 +34,20 @@ pub(super) fn of_task(
         _ => return None,
     };
     Some((time, text))
+}
+
+/// Returns a sentence with the output of a failed health check; `None` if a request at `opened` asks for later lines.
+pub(super) fn of_check(check: &FailedCheck, query: LogQuery, opened: WallTime) -> Option<String> {
+    let words: Vec<&str> = check.output.split_whitespace().collect();
+    is_requested(check.time, query, opened)
+        .then(|| format!("the health check failed: {}", words.join(" ")))
+}
+
+fn is_requested(time: WallTime, query: LogQuery, opened: WallTime) -> bool {
+    let since = if query.tail == Some(0) {
+        Some(opened)
+    } else {
+        query.since
+    };
+    since.is_none_or(|since| since <= time)
 }

@@ -348,7 +348,21 @@ impl Api {
             };
             std::future::ready(line)
         });
-        Ok(lines.boxed())
+        if !(options.check && options.stderr) {
+            return Ok(lines.boxed());
+        }
+
+        // A followed task may become unhealthy later, so its check is looked up once its output has ended.
+        let (api, task, opened) = (self.clone(), task.clone(), self.backend.now());
+        let check = stream::once(async move {
+            let check = api.backend.failed_check(task.task.id).await?;
+            if check.is_fatal && !task.may_have_secrets() {
+                return None; // the task's error has the output
+            }
+            let text = ending::of_check(&check, options.query, opened)?;
+            Some(Ok(own_line(&task, options, check.time, &text)))
+        });
+        Ok(lines.chain(check.filter_map(std::future::ready)).boxed())
     }
 
     async fn remote_log_lines(

@@ -21,7 +21,7 @@ use tracing::Instrument;
 
 use super::api_version::{ApiVersion, max_version, split_version, strip_version};
 use super::caller::{Caller, FromPeer};
-use super::{audit, read_only, session};
+use super::{audit, read_only, session, task_privacy};
 use crate::docker_proxy::routing::{Target, target};
 use crate::docker_proxy::{DockerProxy, overlay};
 use crate::local::images::load::LoadQuery;
@@ -87,7 +87,7 @@ async fn dispatch(api: Api, mut request: Request, next: Next) -> Response {
 }
 
 /// Gets the response to a request from the engine or from a handler.
-async fn respond(api: &Api, caller: &Caller, mut request: Request, next: Next) -> Response {
+async fn respond(api: &Api, caller: &Caller, request: Request, next: Next) -> Response {
     // A session belongs to the connection, so it works on any socket and in any state of the node.
     if strip_version(request.uri()).is_ok_and(|uri| uri.path() == session::PATH) {
         return session::respond(&request).into_response();
@@ -97,6 +97,28 @@ async fn respond(api: &Api, caller: &Caller, mut request: Request, next: Next) -
         Ok(route) => route,
         Err(error) => return error.into_response(),
     };
+    if !caller.read_only {
+        return serve(api, engine, uri, request, next).await;
+    }
+
+    let path = uri.path().to_owned();
+    if let Err(error) = task_privacy::check(api, &path).await {
+        return error.into_response();
+    }
+    let response = serve(api, engine, uri, request, next).await;
+    task_privacy::redact(api, &path, response)
+        .await
+        .into_response()
+}
+
+/// Passes an allowed request to the `engine`, or else to its handler. `uri` has no version.
+async fn serve(
+    api: &Api,
+    engine: Option<Arc<DockerProxy>>,
+    uri: Uri,
+    mut request: Request,
+    next: Next,
+) -> Response {
     if let Some(engine) = engine {
         return overlay::forward(api, &engine, uri.path(), request)
             .await

@@ -397,6 +397,10 @@ impl LogsBackend for FakeBackend {
         .boxed())
     }
 
+    async fn failed_check(&self, _: TaskId) -> Option<shoal_containers::driver::FailedCheck> {
+        None
+    }
+
     fn log_archive(&self) -> Arc<LogArchive> {
         let policy = shoal_control::storage::log_retention::Policy {
             age_max: None,

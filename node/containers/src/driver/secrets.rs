@@ -32,6 +32,7 @@ use tokio::sync::Semaphore;
 use zeroize::Zeroizing;
 
 use super::DriverError;
+use super::masking::mask;
 use super::secret_variables::{self, RAMFS_MAGIC, TMPFS_MAGIC};
 use super::sent_files::{Archives, SentFiles};
 use super::volumes::Volumes;
@@ -39,6 +40,9 @@ use super::volumes::Volumes;
 /// Directories that are expected to be on an in-memory file system, in order of preference. Docker Engine must see the
 /// same file system there.
 const TMPFS_DIRECTORIES: [&str; 2] = [RUNTIME_DIR, "/dev/shm"];
+
+/// The start of the names of a task's files that hold secrets.
+const SECRET_PREFIX: &str = "secret-";
 
 /// Maximum number of tasks whose files are fetched concurrently; others wait.
 const CONCURRENT_FETCHES_MAX: usize = 4;
@@ -237,6 +241,24 @@ impl TaskFiles {
         }
     }
 
+    /// Returns what a running task has printed without the values of its secrets.
+    pub fn mask_secrets(&self, task: TaskId, output: &str) -> String {
+        let directories = directories(&self.node.to_string()).into_iter();
+        let files = directories
+            .filter_map(|directory| fs::read_dir(directory.join(task.to_string())).ok())
+            .flatten()
+            .flatten();
+        let secrets: Vec<Zeroizing<Vec<u8>>> = files
+            .filter(|file| {
+                file.file_name()
+                    .to_string_lossy()
+                    .starts_with(SECRET_PREFIX)
+            })
+            .filter_map(|file| fs::read(file.path()).ok().map(Zeroizing::new))
+            .collect();
+        mask(output, &secrets)
+    }
+
     async fn fetch(&self, task: TaskId, file: &PlannedFile) -> Result<FileContent, AccessError> {
         let content = self.source.content(task, file).await;
         content.map_err(|error| with_file_name(file, error))
@@ -308,7 +330,12 @@ fn write_files(
 
     let mut mounts = Vec::new();
     for (number, (file, content)) in files.iter().zip(contents).enumerate() {
-        let path = directory.join(number.to_string());
+        let prefix = if file.kind == Kind::Secret {
+            SECRET_PREFIX
+        } else {
+            ""
+        };
+        let path = directory.join(format!("{prefix}{number}"));
         write_file(&path, file, content)?;
         mounts.push(Mount {
             kind: MountKind::Bind,

@@ -582,6 +582,7 @@ impl Entry {
                 .any(|label| service.labels.contains_key(*label));
         }
         if let Ok(template) = &wanted.template {
+            self.life.may_have_secrets = template.container_spec.has_secrets();
             self.claims = Claims::new(
                 &template.resources.reservations,
                 &wanted.ports,

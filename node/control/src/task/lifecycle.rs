@@ -48,6 +48,9 @@ const KILLED_CODE: i32 = 137;
 /// Upper bound on the output of the last health check that is included in an error, in bytes.
 const CHECK_OUTPUT_BYTES_MAX: usize = 200;
 
+/// What takes the place of that output if the task may have secrets.
+const CHECK_OUTPUT_WITHHELD: &str = "see the task's log";
+
 /// The state of a task's container, as far as it is known.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Container {
@@ -114,6 +117,8 @@ pub struct Lifecycle {
     pub retry: Time,
     /// Reason for stopping a running container because its health check failed; once set, it is never cleared.
     pub unhealthy: Option<String>,
+    /// True until the task is known to have no secrets. Its output then stays out of its report, which all nodes get.
+    pub may_have_secrets: bool,
     /// Final state and error of a task whose start failed. They are reported once the container has certainly exited:
     /// until then the task may run, and no other one may take its place.
     pub start_failure: Option<(TaskState, String)>,
@@ -171,6 +176,7 @@ impl Lifecycle {
             attempts: 0,
             retry: Time(0),
             unhealthy: None,
+            may_have_secrets: true,
             start_failure: None,
             readiness: Readiness::default(),
             scans: Scans::default(),
@@ -552,6 +558,11 @@ impl Lifecycle {
             HealthStatus::Starting => {}
             HealthStatus::Healthy => self.advance(TaskState::Running, "started", now.wall),
             HealthStatus::Unhealthy => {
+                let output = if self.may_have_secrets && !output.is_empty() {
+                    CHECK_OUTPUT_WITHHELD
+                } else {
+                    output
+                };
                 let words: Vec<&str> = output.split_whitespace().collect();
                 let output = ellipsize(&words.join(" "), CHECK_OUTPUT_BYTES_MAX);
                 self.unhealthy = Some(Unhealthy { output: &output }.to_string());

@@ -27,11 +27,11 @@ struct Heard {
     unanswered: Option<Vec<TcpStream>>,
 }
 
-struct Webhook(Arc<Mutex<Heard>>);
+pub(crate) struct Webhook(Arc<Mutex<Heard>>);
 
 impl Webhook {
     /// Starts the server, names it in the cluster's settings, and waits for the first heartbeat.
-    fn serve(lab: &Lab) -> Result<Self> {
+    pub(crate) fn serve(lab: &Lab) -> Result<Self> {
         let bind = || Ok(TcpListener::bind((SHOAL.address(254), 0))?);
         let listener = http::in_namespace(lab.client_namespace().as_deref(), bind)?;
         let shoal = lab.node(1).shoal();
@@ -63,7 +63,7 @@ impl Webhook {
         Ok(webhook)
     }
 
-    fn count(&self, word: &str, cause: &str) -> usize {
+    pub(crate) fn count(&self, word: &str, cause: &str) -> usize {
         self.0
             .lock()
             .lines
@@ -72,7 +72,7 @@ impl Webhook {
             .count()
     }
 
-    fn wait_for(&self, word: &str, cause: &str) -> Result<()> {
+    pub(crate) fn wait_for(&self, word: &str, cause: &str) -> Result<()> {
         wait_until(&format!("the webhook hears {word}: {cause}"), WAIT, || {
             Ok(self.count(word, cause) > 0)
         })

@@ -18,6 +18,7 @@ mod labels;
 pub(crate) mod laptop;
 mod mounts;
 mod overlap;
+mod planted_secret;
 mod removal;
 mod secret_variables;
 

@@ -23,8 +23,16 @@ pub async fn next_change(
         .clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX);
 
     loop {
-        let HealthRecord { status, output, .. } = directory.health()?;
+        let HealthRecord {
+            status,
+            output,
+            mut log,
+            ..
+        } = directory.health()?;
         if known != Some(status) {
+            // No check has led to this status, but the last one says why it lasts.
+            let last = log.pop().filter(|_| status == HealthStatus::Starting);
+            let output = last.map_or(output, |check| check.output);
             return Ok(HealthReport { status, output });
         }
         tokio::time::sleep(poll_interval).await;

@@ -756,6 +756,19 @@ fn an_unhealthy_task_is_stopped_and_fails() {
         ),
     ] {
         let before = task.status.state;
+        let report = health(HealthStatus::Unhealthy, "key=herring");
+        let (private, _) = step(task.clone(), goal, report, NOW);
+        assert!(
+            private
+                .unhealthy
+                .is_some_and(|why| !why.contains("herring")),
+            "{name}"
+        );
+
+        let task = Lifecycle {
+            may_have_secrets: false,
+            ..task
+        };
         let (task, call) = step(
             task,
             goal,

@@ -460,13 +460,14 @@ fn reply_chain(bridge: &str) -> String {
 /// Returns the commands that reset the containers' connections for which the machine has no route.
 ///
 /// The kernel limits the rate of its own ICMP errors. On a machine without IPv4, a client would wait seconds for one
-/// before it tries the next address.
+/// before it tries the next address. A reply to a transparent socket has no outgoing interface either, so only the first
+/// packet of a connection matches.
 fn unroutable_rule(table: &str, bridge: &str) -> String {
     format!(
         "table {} {table} {{\n\
          chain unroutable {{ type filter hook prerouting priority 0; policy accept;\n\
-         iifname \"{bridge}\" ip protocol tcp tcp flags syn fib daddr type != local fib daddr . mark oif missing \
-         reject with tcp reset\n}}\n}}\n",
+         iifname \"{bridge}\" ip protocol tcp tcp flags & (syn | ack) == syn \
+         fib daddr type != local fib daddr . mark oif missing reject with tcp reset\n}}\n}}\n",
         family()
     )
 }

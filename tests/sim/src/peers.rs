@@ -292,13 +292,26 @@ impl Run {
 
         for _ in 0..SETTLE_SECONDS {
             self.advance(1);
-            if self.sim.why_unsettled(&self.wanted).is_none() && self.sim.is_formed() {
+            let is_ready = self.sim.is_formed() && self.have_voters_caught_up();
+            if is_ready && self.sim.why_unsettled(&self.wanted).is_none() {
                 return;
             }
         }
         let why = self.sim.why_unsettled(&self.wanted);
         self.sim
             .violate(Invariant::Converges, format!("after {after}: {why:?}"));
+    }
+
+    /// Returns whether every node knows that all voters are ready. A forecast does not count on one that catches up.
+    fn have_voters_caught_up(&self) -> bool {
+        let mut controls = self.sim.hosts().iter().filter_map(|host| host.control());
+        controls.all(|control| {
+            let voters = control.leases().voters();
+            voters.members.iter().all(|voter| {
+                let status = control.store().node_status(*voter);
+                status.is_some_and(|status| status.votes >= voters.version)
+            })
+        })
     }
 
     /// Lets time pass, and checks what has to hold at every moment.

@@ -105,10 +105,7 @@ impl Traffic {
             return None;
         }
 
-        let plan = overlay::Plan {
-            is_partial,
-            ..self.overlay_plan(store, nodes, tasks)
-        };
+        let plan = self.overlay_plan(store, nodes, tasks, is_partial);
         if self.overlay.as_ref() == Some(&plan) {
             return None;
         }
@@ -193,14 +190,24 @@ impl Traffic {
         if !self.is_http_stale && self.http.as_deref() != Some(&self.http_table(store, nodes)) {
             return Some("HTTP routes");
         }
-        if !self.is_overlay_stale && self.overlay != Some(self.overlay_plan(store, nodes, tasks)) {
-            return Some("overlay networks");
+        if !self.is_overlay_stale {
+            let fresh = self.overlay_plan(store, nodes, tasks, self.is_partial());
+            if self.overlay != Some(fresh) {
+                return Some("overlay networks");
+            }
         }
         None
     }
 
-    fn overlay_plan(&self, store: &Store, nodes: &Nodes, tasks: &Tasks) -> overlay::Plan {
+    fn overlay_plan(
+        &self,
+        store: &Store,
+        nodes: &Nodes,
+        tasks: &Tasks,
+        is_partial: bool,
+    ) -> overlay::Plan {
         let mut plan = tasks.plan_networks(store, |node| nodes.reachability(node));
+        plan.is_partial = is_partial;
         plan.paths = PathPlan::new(store, self.me, &plan, nodes.topology().is_star());
         plan
     }

@@ -108,11 +108,13 @@ impl Drop for Change {
 /// Returns false for requests that only read, and for those that wait for a container or report the size of a terminal.
 fn is_mutating(method: &Method, path: &str) -> bool {
     let segments: Vec<&str> = path.split('/').skip(1).collect();
-    match (method, &segments[..]) {
-        (&Method::GET | &Method::HEAD | &Method::OPTIONS, _) => false,
-        (&Method::POST, ["containers" | "exec" | "tasks", _, .., "wait" | "resize"]) => false,
-        _ => true,
-    }
+    let is_read = matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS);
+    let is_passive = *method == Method::POST
+        && matches!(
+            segments[..],
+            ["containers" | "exec" | "tasks", _, .., "wait" | "resize"]
+        );
+    !is_read && !is_passive
 }
 
 /// Returns true for a user's request for credentials or files. Nodes fetch copies and layers from each other all the time.

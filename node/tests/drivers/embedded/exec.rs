@@ -69,12 +69,15 @@ fn a_program_is_confined_as_its_container() {
             plan.spec.dir = "/tmp".to_owned();
             start(&driver, &plan).await?;
             let (code, output, errors) = run(&driver, &plan, &program(line), "").await?;
-            let lines: Vec<_> = driver
-                .logs(plan.task, LogQuery::default())
+            let query = LogQuery {
+                follow: true,
+                ..LogQuery::default()
+            };
+            let lines = driver.logs(plan.task, query).await?;
+            // The container may still be printing its own lines.
+            let lines = lines.take(output.lines().count()).collect::<Vec<_>>();
+            let own: anyhow::Result<Vec<String>> = tokio::time::timeout(TIMEOUT, lines)
                 .await?
-                .collect()
-                .await;
-            let own: anyhow::Result<Vec<String>> = lines
                 .into_iter()
                 .map(|line| Ok(String::from_utf8_lossy(&line?.bytes).into_owned()))
                 .collect();

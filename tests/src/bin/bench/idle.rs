@@ -1,6 +1,7 @@
 //! Measures memory, CPU and traffic of idle daemons.
 
 use std::fs;
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
@@ -196,6 +197,16 @@ pub(crate) fn cpu_seconds(lab: &Lab) -> Result<f64> {
 
 /// Returns the CPU time of a process in seconds.
 pub(crate) fn cpu_of_process(pid: i32) -> Result<f64> {
+    cpu_fields(pid, 11..13)
+}
+
+/// Like [`cpu_of_process`], with the time of the children that the process has waited for.
+pub(crate) fn cpu_with_children(pid: i32) -> Result<f64> {
+    cpu_fields(pid, 11..15)
+}
+
+/// Adds up some of the times in `/proc/PID/stat`, counted from the field after the program's name. Source: proc(5).
+fn cpu_fields(pid: i32, range: Range<usize>) -> Result<f64> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
     // The program's name may contain spaces and parentheses, so the fields are counted from the last parenthesis.
     let fields: Vec<&str> = stat
@@ -210,7 +221,7 @@ pub(crate) fn cpu_of_process(pid: i32) -> Result<f64> {
             .and_then(|field| field.parse::<f64>().ok())
             .unwrap_or_default()
     };
-    Ok((ticks(11) + ticks(12)) / TICKS_PER_SECOND)
+    Ok(range.map(ticks).sum::<f64>() / TICKS_PER_SECOND)
 }
 
 fn usage(node: Node<'_>) -> Result<Usage> {

@@ -16,6 +16,7 @@ use shoal_tests::lab::{Driver, Guard, Lab, LabConfig, hosts};
 use shoal_tests::wait::parse_duration;
 
 mod alarms;
+mod changes;
 mod control;
 mod crowd;
 mod database;
@@ -133,6 +134,8 @@ enum Name {
     Watch,
     /// Idle cost, and failover after a loss of power, compared with Docker Swarm and Nomad
     Orchestrators,
+    /// Writes per second and time until a new task is served, on empty, full and distant nodes, beside Swarm and Nomad
+    Changes,
     /// Time until all tasks of a killed node are replaced and answer
     FailoverCrash,
     /// The same for a node that is disconnected and then killed
@@ -336,6 +339,7 @@ fn run(args: &Args) -> Result<()> {
             Name::Orchestrators => {
                 orchestrators::compare(&printer, &lab, args.rounds, &args.selection)?
             }
+            Name::Changes => changes::changes(&printer, &lab, &args.selection)?,
             Name::FailoverCrash => failover(Loss::Crash)?,
             Name::FailoverCutKill => failover(Loss::CutThenKill)?,
             Name::FailoverCut => failover(Loss::Cut)?,

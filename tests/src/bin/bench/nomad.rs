@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use shoal_tests::http;
 use shoal_tests::lab::network::SWARM;
 use shoal_tests::lab::{hosts, process};
-use shoal_tests::shoal::{run, text};
+use shoal_tests::shoal::text;
 use shoal_tests::wait::wait_until;
 
 use super::failover::REPLICAS;
@@ -35,9 +35,19 @@ pub(crate) struct Nomad {
 }
 
 impl Nomad {
+    /// Starts the agents, and a job of ten replicas.
     pub(crate) fn create(dir: &Path, heartbeat: Heartbeat) -> Result<Self> {
+        let nomad = Self::empty(dir, heartbeat)?;
+        Self::register(1, &nomad.job("http", REPLICAS))?;
+        wait_until("all replicas respond", START_WAIT, || is_complete(1, None))?;
+        Ok(nomad)
+    }
+
+    /// Like [`Nomad::create`], without a job.
+    pub(crate) fn empty(dir: &Path, heartbeat: Heartbeat) -> Result<Self> {
         hosts::remove(dir)?;
         fs::create_dir_all(dir)?;
+        fs::write(dir.join("index.html"), "ok")?;
         let mut nomad = Self {
             dir: fs::canonicalize(dir)?,
             machines: Vec::new(),
@@ -55,7 +65,6 @@ impl Nomad {
                 .count()
                 == NODES)
         })?;
-        nomad.serve()?;
         Ok(nomad)
     }
 
@@ -83,18 +92,34 @@ impl Nomad {
         Ok(())
     }
 
-    fn serve(&self) -> Result<()> {
-        let file = self.dir.join("job.json");
-        fs::write(self.dir.join("index.html"), "ok")?;
-        fs::write(&file, job(&self.dir).to_string())?;
-        let mut command = on(1);
-        command
-            .args(["nomad", "job", "run", "-json", "-detach"])
-            .arg(format!("-address=http://{}:{API_PORT}", SWARM.address(1)))
-            .arg(file);
-        run(command, START_WAIT)?.success()?;
+    /// Returns a job whose tasks serve HTTP on a port that Nomad chooses.
+    pub(crate) fn job(&self, name: &str, replicas: usize) -> Value {
+        let task = json!({
+            "Name": "http",
+            "Driver": "raw_exec",
+            "Config": {"command": "busybox", "args": ["httpd", "-f", "-p", "${NOMAD_PORT_http}", "-h", self.dir]},
+            "Resources": {"CPU": 20, "MemoryMB": 32},
+        });
+        let group = json!({
+            "Name": "http",
+            "Count": replicas,
+            "Spreads": [{"Attribute": "${node.unique.id}", "Weight": 100}],
+            "Networks": [{"DynamicPorts": [{"Label": "http"}]}],
+            "Tasks": [task],
+        });
+        json!({"ID": name, "Name": name, "TaskGroups": [group]})
+    }
 
-        wait_until("all replicas respond", START_WAIT, || is_complete(1, None))?;
+    /// Creates or replaces a job through a node.
+    pub(crate) fn register(node: usize, job: &Value) -> Result<()> {
+        let address = SocketAddr::from((SWARM.address(node), API_PORT));
+        let body = json!({"Job": job}).to_string();
+        let response = http::in_namespace(SWARM.path(node).as_deref(), || {
+            http::request(address, "POST", "/v1/jobs", &body, START_WAIT)
+        })?;
+
+        let text = String::from_utf8_lossy(&response.body);
+        ensure!(response.status == 200, "Nomad refused a job: {text}");
         Ok(())
     }
 }
@@ -227,21 +252,4 @@ fn settings(node: usize, data: &Path, heartbeat: Heartbeat) -> Value {
         },
         "plugin": [{"raw_exec": [{"config": [{"enabled": true}]}]}],
     })
-}
-
-fn job(site: &Path) -> Value {
-    let task = json!({
-        "Name": "http",
-        "Driver": "raw_exec",
-        "Config": {"command": "busybox", "args": ["httpd", "-f", "-p", "${NOMAD_PORT_http}", "-h", site]},
-        "Resources": {"CPU": 20, "MemoryMB": 32},
-    });
-    let group = json!({
-        "Name": "http",
-        "Count": REPLICAS,
-        "Spreads": [{"Attribute": "${node.unique.id}", "Weight": 100}],
-        "Networks": [{"DynamicPorts": [{"Label": "http"}]}],
-        "Tasks": [task],
-    });
-    json!({"ID": "http", "Name": "http", "TaskGroups": [group]})
 }

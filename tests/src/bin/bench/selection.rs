@@ -5,12 +5,14 @@ use std::num::NonZeroUsize;
 use regex::Regex;
 
 #[derive(Debug, clap::Args)]
-#[command(next_help_heading = "Options of 'ingress', 'https', 'networks' and 'orchestrators'")]
+#[command(
+    next_help_heading = "Options of 'changes', 'ingress', 'https', 'networks' and 'orchestrators'"
+)]
 pub(crate) struct Selection {
     /// Only the ways whose names match, such as 'vxlan|swarm$'
     #[arg(long, value_name = "REGEX")]
     ways: Option<Regex>,
-    /// Only the loads whose names match: new, kept, bulk; in 'https' idle, new, h1, h2, routes
+    /// Only the loads whose names match: new, kept, bulk; in 'https' idle, new, h1, h2, routes; in 'changes' idle, serve, write
     #[arg(long, value_name = "REGEX")]
     loads: Option<Regex>,
     /// Number of measurements of each way; 'https' takes --rounds instead

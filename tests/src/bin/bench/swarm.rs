@@ -60,13 +60,19 @@ impl Swarm {
     /// Starts the hosts, joins them into a swarm and starts the service. Removes hosts that an earlier run left in
     /// `dir`.
     pub(crate) fn create(dir: &Path, count: usize, heartbeat: Heartbeat) -> Result<Self> {
+        let swarm = Self::empty(dir, count, heartbeat)?;
+        swarm.serve()?;
+        Ok(swarm)
+    }
+
+    /// Like [`Swarm::create`], without a service.
+    pub(crate) fn empty(dir: &Path, count: usize, heartbeat: Heartbeat) -> Result<Self> {
         let mut swarm = Self {
             hosts: Hosts::create(dir, count)?,
             count,
             ids: Vec::new(),
         };
         swarm.form(heartbeat)?;
-        swarm.serve()?;
         Ok(swarm)
     }
 
@@ -192,7 +198,7 @@ impl Swarm {
     }
 
     fn inflict(&self, loss: Loss, victim: usize) -> Result<Instant> {
-        let processes = process::open_pidfds(engine::processes_of(&self.hosts.directory(victim)));
+        let processes = process::open_pidfds(self.processes(victim));
         ensure!(!processes.is_empty(), "host {victim} does not run");
         let start = Instant::now();
         if loss != Loss::Crash {
@@ -231,6 +237,11 @@ impl Swarm {
             Ok(true)
         })
         .map(|_| ())
+    }
+
+    /// Returns the processes of which all others of a host are descendants.
+    pub(crate) fn processes(&self, index: usize) -> BTreeSet<i32> {
+        engine::processes_of(&self.hosts.directory(index))
     }
 
     /// Returns the API socket of a host's engine.
@@ -315,7 +326,7 @@ impl Orchestrator for Swarm {
 
     fn daemons(&self, node: usize) -> Vec<i32> {
         let mut daemons = BTreeSet::new();
-        let mut pending = engine::processes_of(&self.hosts.directory(node));
+        let mut pending = self.processes(node);
         while let Some(pid) = pending.pop_first() {
             pending.extend(process::children(pid));
             let program = PathBuf::from_iter(process::arguments(pid).first());

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,7 +34,7 @@ pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// TCP retransmits them only after seconds.
 const SLOW_CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Delay before all backends are retried after none accepted the connection. The route may be about to change.
+/// Delay before all backends are retried after none accepted the connection.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 enum Upstream {
@@ -190,6 +191,7 @@ async fn connect(
     let mut attempts = FuturesUnordered::new();
 
     loop {
+        let mut route_changed = pin!(port.route_changed());
         let newest = port.choose(&tried, &shared.distances.read(), (shared.config.clock)());
         let started = newest
             .as_ref()
@@ -223,6 +225,7 @@ async fn connect(
                         break;
                     }
                 }
+                () = &mut route_changed, if started.is_none() => break,
                 () = sleep_until(next) => {
                     match started {
                         Some((task, counts)) => {

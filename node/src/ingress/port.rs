@@ -14,6 +14,7 @@ use shoal_control::network::routes::{Backend, Route};
 use shoal_protocol::spec::{ProxyVersion, PublishedPort};
 use shoal_protocol::{NodeId, TaskId, Time};
 use tokio::sync::Notify;
+use tokio::sync::futures::Notified;
 
 use super::metrics::{BackendCounts, OpenConnection, PortMetrics};
 use super::{HOST_TASK, IngressConfig};
@@ -27,6 +28,8 @@ pub(super) struct Port {
     state: Mutex<State>,
     /// Wakes the listener when the limit may allow another connection.
     capacity_freed: Notify,
+    /// Wakes the connections that wait for a backend.
+    route_changed: Notify,
 }
 
 struct State {
@@ -75,6 +78,7 @@ impl Port {
                 admitted: 0,
             }),
             capacity_freed: Notify::new(),
+            route_changed: Notify::new(),
         }
     }
 
@@ -93,7 +97,13 @@ impl Port {
 
         // The new route may have a higher connection limit, or none.
         self.capacity_freed.notify_one();
+        self.route_changed.notify_waiters();
         has_moved
+    }
+
+    /// Completes once the route is replaced after this call.
+    pub(super) fn route_changed(&self) -> Notified<'_> {
+        self.route_changed.notified()
     }
 
     /// Waits until the port's limit allows another connection.

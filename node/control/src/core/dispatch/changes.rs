@@ -124,17 +124,17 @@ impl Control {
                 self.proposer.mark_shares();
                 self.planner.mark(service);
                 // Tasks may be waiting for this record.
-                self.tasks.mark_stale();
-                self.traffic.mark_stale();
+                self.tasks.mark_service(service, self.replica.store());
+                self.traffic.mark_service(service);
             }
             Key::Progress(service) => {
                 self.planner.mark(service);
-                self.traffic.mark_stale();
+                self.traffic.mark_service(service);
             }
             Key::Slot(service, _) => {
                 self.proposer.mark_tasks();
                 self.planner.mark(service);
-                self.tasks.mark_stale();
+                self.tasks.mark_service(service, self.replica.store());
                 self.traffic.mark_stale();
             }
             Key::NodeStatus(node) => {

@@ -53,7 +53,6 @@ impl Attachments {
         }
     }
 
-    #[cfg(test)]
     pub(crate) fn assigned(&self) -> &AssignedAddresses {
         &self.assigned
     }

@@ -16,7 +16,7 @@ use crate::membership::view::Health;
 use crate::network::http::declared::routes_of;
 use crate::network::http::table::routed_ports;
 use crate::network::overlay::standalone::Standalone;
-use crate::network::overlay::{self, Attachment};
+use crate::network::overlay::{self, Attachment, PlannedNetwork};
 use crate::state::store::Store;
 use crate::state::store::key_kinds::lease_of;
 use crate::task::admission::Capacity;
@@ -35,6 +35,8 @@ pub(crate) struct Tasks {
     attachments: Attachments,
     /// The templates of the tasks that slots assign to this node.
     templates: overlay::plan::Templates,
+    /// The services of those tasks.
+    services: BTreeSet<ServiceId>,
     /// True if the agent's list of desired tasks may be out of date.
     is_stale: bool,
     is_synced: bool,
@@ -59,6 +61,7 @@ impl Tasks {
             agent,
             attachments: Attachments::new(boot.me),
             templates: BTreeMap::new(),
+            services: BTreeSet::new(),
             is_stale: true,
             is_synced: false,
             fenced: BTreeSet::new(),
@@ -70,6 +73,17 @@ impl Tasks {
     /// Schedules an update, because records that the desired tasks depend on have changed.
     pub(crate) fn mark_stale(&mut self) {
         self.is_stale = true;
+    }
+
+    /// Schedules an update if a service whose records have changed has or had tasks on this node.
+    pub(crate) fn mark_service(&mut self, service: ServiceId, store: &Store) {
+        self.is_stale |= self.has_service(service, store);
+    }
+
+    /// Returns whether slots assign tasks of a service to this node, or did so at the last update.
+    pub(crate) fn has_service(&self, service: ServiceId, store: &Store) -> bool {
+        let mut tasks = store.slots(service).flat_map(|(_, slot)| &slot.tasks);
+        self.services.contains(&service) || tasks.any(|task| task.node == Some(self.me))
     }
 
     /// Adopts the containers that the driver found when the daemon started.
@@ -163,6 +177,19 @@ impl Tasks {
         health: impl Fn(NodeId) -> Health,
     ) -> overlay::Plan {
         self.attachments.plan(store, &self.templates, health)
+    }
+
+    /// Returns the plans of those of `networks` in which this node has containers.
+    pub(crate) fn plan_some_networks(
+        &self,
+        networks: &BTreeSet<ObjectId>,
+        store: &Store,
+        health: impl Fn(NodeId) -> Health,
+    ) -> BTreeMap<ObjectId, PlannedNetwork> {
+        let assigned = self.attachments.assigned();
+        let networks = assigned.networks().filter(|id| networks.contains(id));
+        overlay::plan::of_networks(networks, store, self.me, assigned, &self.templates, &health)
+            .networks
     }
 
     /// Tells the agent which tasks to run, if that may have changed. `is_synced` is true once this node has synced with
@@ -260,6 +287,7 @@ impl Tasks {
         }
 
         self.templates = templates;
+        self.services = wanted.values().map(|wanted| wanted.service).collect();
         self.released.retain(|task| wanted.contains_key(task));
         let fenced = wanted.iter().filter(|(_, wanted)| wanted.fenced);
         self.fenced = fenced.map(|(task, _)| *task).collect();

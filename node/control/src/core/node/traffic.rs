@@ -1,12 +1,12 @@
 //! Decides where this node's traffic goes: the routes of published ports and the node's part of the overlay networks.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_protocol::spec::{PublishMode, PublishedPort};
-use shoal_protocol::{NodeId, Now, TaskState, Time};
+use shoal_protocol::spec::{PublishMode, PublishedPort, ServiceSpec};
+use shoal_protocol::{NodeId, Now, ObjectId, ServiceId, TaskState, Time};
 
 use super::tasks::Tasks;
 use crate::core::event::Action;
@@ -38,6 +38,10 @@ pub(crate) struct Traffic {
     are_routes_stale: bool,
     /// Like `are_routes_stale`, but the update of the overlay networks may have to wait.
     is_overlay_stale: bool,
+    /// The services whose specs or updates have changed since the overlay networks were planned.
+    changed_services: BTreeSet<ServiceId>,
+    /// The networks of each service at that time.
+    service_networks: BTreeMap<ServiceId, Vec<ObjectId>>,
 }
 
 impl Traffic {
@@ -55,6 +59,8 @@ impl Traffic {
             is_http_stale: true,
             are_routes_stale: true,
             is_overlay_stale: true,
+            changed_services: BTreeSet::new(),
+            service_networks: BTreeMap::new(),
         }
     }
 
@@ -63,6 +69,13 @@ impl Traffic {
         self.is_http_stale = true;
         self.are_routes_stale = true;
         self.is_overlay_stale = true;
+    }
+
+    /// Marks what depends on the spec or the update of a service as stale.
+    pub(crate) fn mark_service(&mut self, service: ServiceId) {
+        self.is_http_stale = true;
+        self.are_routes_stale = true;
+        self.changed_services.insert(service);
     }
 
     /// Marks the HTTP routes as stale, because certificates, cluster settings or node labels have changed.
@@ -90,6 +103,10 @@ impl Traffic {
         tasks: &Tasks,
         now: Now,
     ) -> Option<Action> {
+        let changed = std::mem::take(&mut self.changed_services);
+        self.is_overlay_stale =
+            self.is_overlay_stale || self.alter_overlay(&changed, store, nodes, tasks);
+
         // Before the driver has listed the containers, the plan would lack their addresses.
         if !tasks.are_listed() {
             return None;
@@ -106,11 +123,48 @@ impl Traffic {
         }
 
         let plan = self.overlay_plan(store, nodes, tasks, is_partial);
+        self.service_networks = store
+            .services()
+            .map(|(service, _, spec)| (service, networks_of(spec).collect()))
+            .collect();
         if self.overlay.as_ref() == Some(&plan) {
             return None;
         }
         self.overlay = Some(plan.clone());
         Some(Action::Overlay(Box::new(plan)))
+    }
+
+    /// Returns whether the changes of some services alter the plan. Only their own networks are planned for that.
+    fn alter_overlay(
+        &self,
+        services: &BTreeSet<ServiceId>,
+        store: &Store,
+        nodes: &Nodes,
+        tasks: &Tasks,
+    ) -> bool {
+        let Some(plan) = &self.overlay else {
+            return true;
+        };
+
+        let mut networks = BTreeSet::new();
+        for service in services {
+            // The plan has more about local tasks than their networks.
+            if tasks.has_service(*service, store) {
+                return true;
+            }
+            networks.extend(self.service_networks.get(service).into_iter().flatten());
+            networks.extend(
+                store
+                    .service_spec(*service)
+                    .into_iter()
+                    .flat_map(networks_of),
+            );
+        }
+
+        let fresh = tasks.plan_some_networks(&networks, store, |node| nodes.reachability(node));
+        fresh
+            .iter()
+            .any(|(id, network)| plan.networks.get(id) != Some(network))
     }
 
     fn is_partial(&self) -> bool {
@@ -190,7 +244,7 @@ impl Traffic {
         if !self.is_http_stale && self.http.as_deref() != Some(&self.http_table(store, nodes)) {
             return Some("HTTP routes");
         }
-        if !self.is_overlay_stale {
+        if !self.is_overlay_stale && self.changed_services.is_empty() {
             let fresh = self.overlay_plan(store, nodes, tasks, self.is_partial());
             if self.overlay != Some(fresh) {
                 return Some("overlay networks");
@@ -243,6 +297,11 @@ impl Traffic {
         }
         ports
     }
+}
+
+fn networks_of(spec: &ServiceSpec) -> impl Iterator<Item = ObjectId> {
+    let attachments = spec.networks().iter();
+    attachments.filter_map(|attachment| attachment.target.parse().ok())
 }
 
 /// Returns whether a task should run on a node, but no report of it has arrived.

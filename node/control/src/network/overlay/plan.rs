@@ -56,11 +56,28 @@ pub fn plan(
     standalones: &Standalones,
     health: impl Fn(NodeId) -> Health,
 ) -> Plan {
+    let mut plan = of_networks(assigned.networks(), store, me, assigned, templates, &health);
+    if !plan.networks.is_empty() {
+        plan.gone = released_addresses(store, &plan, &health);
+        plan.servers.extend(standalones.servers());
+    }
+    plan
+}
+
+/// Plans some of the node's networks. The plan of each does not depend on which others are planned with it.
+pub(crate) fn of_networks(
+    networks: impl Iterator<Item = ObjectId>,
+    store: &Store,
+    me: NodeId,
+    assigned: &AssignedAddresses,
+    templates: &Templates,
+    health: &impl Fn(NodeId) -> Health,
+) -> Plan {
     let mut plan = Plan {
         may_downgrade: may_downgrade(store.level()),
         ..Plan::default()
     };
-    let attachable = add_networks(&mut plan, store, me, assigned);
+    let attachable = add_networks(&mut plan, networks, store, me, assigned);
     if plan.networks.is_empty() {
         return plan;
     }
@@ -70,7 +87,7 @@ pub fn plan(
             if let Ok(id) = attachment.target.parse()
                 && let Some(network) = plan.networks.get_mut(&id)
             {
-                add_service(network, service, spec, id, attachment, store, &health);
+                add_service(network, service, spec, id, attachment, store, health);
             }
         }
     }
@@ -85,8 +102,6 @@ pub fn plan(
         }
     }
 
-    plan.gone = released_addresses(store, &plan, &health);
-    plan.servers.extend(standalones.servers());
     add_local_tasks(&mut plan, store, me, templates);
     plan
 }
@@ -95,12 +110,13 @@ pub fn plan(
 /// that are attachable.
 fn add_networks(
     plan: &mut Plan,
+    networks: impl Iterator<Item = ObjectId>,
     store: &Store,
     me: NodeId,
     assigned: &AssignedAddresses,
 ) -> Vec<ObjectId> {
     let mut attachable = Vec::new();
-    for id in assigned.networks() {
+    for id in networks {
         let block = store.network(id).and_then(NetworkState::block_in_use);
         let (Some(head), Some(block)) = (store.object(Kind::Network, id), block) else {
             continue;

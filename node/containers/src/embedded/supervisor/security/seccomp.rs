@@ -5,12 +5,13 @@
 //! `AF_ALG` would be open to every program. Calls newer than the table fail with ENOSYS, as with runc, so that C
 //! libraries fall back to older ones.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
+use libc::{BPF_ABS, BPF_JGE, BPF_JGT, BPF_JMP, BPF_K, BPF_LD, BPF_RET, BPF_W};
 use seccompiler::{
     BackendError, BpfProgram, SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition,
-    SeccompFilter, SeccompRule, TargetArch,
+    SeccompFilter, SeccompRule, TargetArch, sock_filter,
 };
 
 /// Numbers of the calls that are newer than the table, which fail with ENOSYS.
@@ -35,26 +36,28 @@ impl Filters {
     /// Compiles the filters for this machine's architecture and a container with these capabilities.
     pub fn compile(capabilities: &[&str]) -> Result<Self, BackendError> {
         let arch = TargetArch::try_from(std::env::consts::ARCH)?;
-        let mut rules: BTreeMap<i64, Vec<SeccompRule>> = COMMON
-            .iter()
-            .chain(NATIVE)
-            .map(|number| (*number, Vec::new()))
-            .collect();
-        rules.insert(
-            libc::SYS_clone,
-            vec![rule(SeccompCmpOp::MaskedEq(CLONE_NAMESPACES), 0)?],
-        );
-        rules.insert(libc::SYS_socket, one_of(&FAMILIES)?);
-        rules.insert(libc::SYS_personality, one_of(&PERSONALITIES)?);
+        let mut allowed: BTreeSet<i64> = COMMON.iter().chain(NATIVE).copied().collect();
         for (capability, calls) in BY_CAPABILITY {
             if capabilities.contains(capability) {
-                rules.extend(calls.iter().map(|number| (*number, Vec::new())));
+                allowed.extend(*calls);
             }
         }
-        let refuse = SeccompAction::Errno(libc::EPERM as u32);
-        let allow = SeccompFilter::new(rules, refuse, SeccompAction::Allow, arch)?.try_into()?;
 
-        // If both filters refuse a call, the one that was installed last determines the error.
+        let rules = BTreeMap::from([
+            (
+                libc::SYS_clone,
+                vec![rule(SeccompCmpOp::MaskedEq(CLONE_NAMESPACES), 0)?],
+            ),
+            (libc::SYS_socket, one_of(&FAMILIES)?),
+            (libc::SYS_personality, one_of(&PERSONALITIES)?),
+        ]);
+        let refuse = SeccompAction::Errno(libc::EPERM as u32);
+        let by_argument = SeccompFilter::new(rules, refuse, SeccompAction::Allow, arch)?;
+        let mut allow = allow_ranges(&allowed);
+        allow.extend(BpfProgram::try_from(by_argument)?);
+
+        // If both filters refuse a call, the one that was installed last determines the error. This one also kills a
+        // program that makes any call of another architecture, whatever the first one returns.
         let mut unknown: BTreeMap<_, _> = NEWER.map(|number| (number, Vec::new())).collect();
         if !capabilities.contains(&"CAP_SYS_ADMIN") {
             // A filter cannot inspect the arguments of `clone3`.
@@ -70,6 +73,31 @@ impl Filters {
     pub fn install(&self) -> io::Result<()> {
         self.0.iter().try_for_each(install)
     }
+}
+
+/// Returns instructions that allow these calls with any arguments, and leave all others to the instructions behind them.
+///
+/// The library would test each number alone. That filter is five times as long, and installing it is a quarter of the
+/// cost of a health check.
+fn allow_ranges(calls: &BTreeSet<i64>) -> BpfProgram {
+    let instruction = |code: u32, k: u32, jt: u8, jf: u8| sock_filter {
+        code: code as u16,
+        jt,
+        jf,
+        k,
+    };
+    let numbers = Vec::from_iter(calls.iter().map(|call| *call as u32));
+
+    // The number of the call is the first word of `struct seccomp_data`.
+    let mut program = vec![instruction(BPF_LD | BPF_W | BPF_ABS, 0, 0, 0)];
+    for range in numbers.chunk_by(|one, next| one + 1 == *next) {
+        program.extend([
+            instruction(BPF_JMP | BPF_JGT | BPF_K, range[range.len() - 1], 2, 0),
+            instruction(BPF_JMP | BPF_JGE | BPF_K, range[0], 0, 1),
+            instruction(BPF_RET | BPF_K, libc::SECCOMP_RET_ALLOW, 0, 0),
+        ]);
+    }
+    program
 }
 
 /// Installs one filter. The library's function would also set `no_new_privs`.

@@ -74,13 +74,16 @@ const DIFFERENCES: [(&str, &str); 0] = [];
 /// Docker's default capabilities that the profile asks for.
 const DEFAULT: [&str; 1] = ["CAP_SYS_CHROOT"];
 
+/// Architectures in `struct seccomp_data`. Source: `linux/audit.h`.
+const X86_64: u32 = 0xc000_003e;
+const I386: u32 = 0x4000_0003;
+
 /// Runs a filter as the kernel does. Returns the action for a call with this first argument.
-fn run(program: &BpfProgram, call: u32, argument: u32) -> u32 {
+fn run(program: &BpfProgram, architecture: u32, call: u32, argument: u32) -> u32 {
     // `struct seccomp_data`: number, architecture, instruction pointer, and arguments of 64 bits.
-    const X86_64: u32 = 0xc000_003e;
     let word = |offset: u32| match offset {
         0 => call,
-        4 => X86_64,
+        4 => architecture,
         16 => argument,
         _ => 0,
     };
@@ -134,7 +137,7 @@ fn error_of(filters: &Filters, call: u32, argument: u32) -> Option<i32> {
         .0
         .iter()
         .rev()
-        .map(|filter| run(filter, call, argument));
+        .map(|filter| run(filter, X86_64, call, argument));
     let error = refused.find(|action| action >> 16 == libc::SECCOMP_RET_ERRNO >> 16);
     error.map(|action| (action & 0xffff) as i32)
 }
@@ -201,6 +204,25 @@ fn the_filter_allows_what_dockers_newest_profile_allows() {
             .map(|(name, _)| *name)
             .collect::<BTreeSet<_>>()
     );
+}
+
+#[test]
+fn calls_of_other_architectures_are_never_allowed() {
+    const X32_BIT: u32 = 0x4000_0000;
+    let filters = Filters::compile(&DEFAULT).unwrap();
+
+    for call in 0..600 {
+        let mut actions = filters.0.iter().map(|filter| run(filter, I386, call, 0));
+        assert!(
+            actions.any(|action| action == libc::SECCOMP_RET_KILL_PROCESS),
+            "{call}"
+        );
+        assert_eq!(
+            error_of(&filters, X32_BIT | call, 0),
+            Some(libc::EPERM),
+            "{call}"
+        );
+    }
 }
 
 /// Guards against CVE-2026-31431: a kernel's `AF_ALG` lets programs become root.

@@ -35,9 +35,6 @@ fn main() -> ExitCode {
         Some(embedded::supervisor::SUBCOMMAND) => {
             return embedded::supervisor::main(arguments);
         }
-        Some(embedded::supervisor::check::SUBCOMMAND) => {
-            return embedded::supervisor::check::main(arguments);
-        }
         Some(embedded::supervisor::exec::SUBCOMMAND) => {
             return embedded::supervisor::exec::main(arguments);
         }

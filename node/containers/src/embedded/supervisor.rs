@@ -46,7 +46,7 @@ use super::{cgroup, process};
 use crate::clock::wall_now;
 use crate::driver::inventory::ContainerState;
 
-pub mod check;
+mod check;
 pub mod error;
 pub mod exec;
 mod executor;

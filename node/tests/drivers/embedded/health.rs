@@ -139,6 +139,37 @@ fn a_paused_container_keeps_its_health() {
     });
 }
 
+/// The check's own process inherits them until it executes its program, and the container can see that process.
+#[test]
+#[ignore = "needs root"]
+fn the_parent_of_a_check_has_no_file_of_the_supervisor() {
+    isolated(async {
+        let (node, driver) = Node::new().await?;
+        let hang = format!("sleep {}", 2_000_000 + std::process::id());
+        let mut plan = node.plan(1, "sleep 1000");
+        plan.spec.healthcheck = check(&format!("exec {hang}"));
+        start(&driver, &plan).await?;
+
+        let found = super::host_ports::until("the check runs", || {
+            proc_directories(&hang)?.pop().context("no such process")
+        });
+        let status = fs::read_to_string(found.await?.join("status"))?;
+        let parent = status.lines().find_map(|line| line.strip_prefix("PPid:"));
+        let parent = parent.context("no parent")?.trim();
+
+        for entry in fs::read_dir(format!("/proc/{parent}/fd"))? {
+            // The parent may be closing one of its own.
+            let target = fs::read_link(entry?.path()).unwrap_or_default();
+            let is_socket = target.to_string_lossy().starts_with("socket:");
+            ensure!(
+                !target.starts_with(node.data.path()) && !is_socket,
+                "{target:?} is open"
+            );
+        }
+        node.close(driver).await
+    });
+}
+
 #[test]
 #[ignore = "needs root"]
 fn a_check_that_hangs_is_killed_with_what_it_started() {
@@ -177,9 +208,14 @@ fn a_check_that_hangs_is_killed_with_what_it_started() {
 
 /// Counts the processes of this machine with a command line.
 pub fn processes(command: &str) -> anyhow::Result<usize> {
+    Ok(proc_directories(command)?.len())
+}
+
+fn proc_directories(command: &str) -> anyhow::Result<Vec<std::path::PathBuf>> {
     let wanted = format!("{}\0", command.replace(' ', "\0"));
-    let lines = fs::read_dir("/proc")?
-        .flatten()
-        .map(|entry| fs::read(entry.path().join("cmdline")).unwrap_or_default());
-    Ok(lines.filter(|line| *line == wanted.as_bytes()).count())
+    let paths = fs::read_dir("/proc")?.flatten().map(|entry| entry.path());
+    let is_wanted = |path: &std::path::PathBuf| {
+        fs::read(path.join("cmdline")).unwrap_or_default() == wanted.as_bytes()
+    };
+    Ok(paths.filter(is_wanted).collect())
 }

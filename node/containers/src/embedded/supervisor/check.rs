@@ -1,14 +1,14 @@
-//! `shoald check <directory>`: runs the health check of a container once, inside the container and with the same
-//! restrictions as its own program: namespaces, cgroup, user, capabilities, environment and the seccomp filter.
+//! Runs the health check of a container once, inside the container and with the same restrictions as its own program:
+//! namespaces, cgroup, user, capabilities, environment and the seccomp filter.
 //!
-//! Exits with 0 if the check succeeded, and writes the check's output. This is a separate process, because entering a
-//! container changes the process's namespaces, and because the supervisor must keep reading the container's output.
+//! A child of the supervisor does that, because entering a container changes the process's namespaces, and because the
+//! supervisor must keep reading the container's output. The child executes no new binary: loading `shoald` again would
+//! cost more than most checks.
 
-use std::fs::File;
-use std::io::{self, Read, Write};
-use std::os::fd::AsFd;
-use std::path::PathBuf;
-use std::process::ExitCode;
+use std::fs::{self, File};
+use std::io::{self, PipeReader, PipeWriter, Read, Write, pipe};
+use std::os::fd::{AsFd, AsRawFd, RawFd};
+use std::panic::catch_unwind;
 use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -16,15 +16,11 @@ use rustix::process::{Pid, PidfdFlags, Signal, kill_process_group, pidfd_open};
 use shoal_control::task::health::{OUTPUT_BYTES_MAX, Policy};
 
 use super::error::SuperviseError;
-use super::nsenter::{ExecSpec, enter};
+use super::nsenter::{ExecSpec, enter, reset_signals};
 use super::rootfs::Root;
 use super::stdio::pipe_for;
 use super::{reap, runtime_spec};
 use crate::embedded::bundle::{Bundle, BundleDir};
-use crate::embedded::process::sealed_exe::SealedExe;
-
-/// The hidden subcommand of `shoald`.
-pub const SUBCOMMAND: &str = "check";
 
 /// Why a health check could not be run.
 #[derive(Debug, thiserror::Error)]
@@ -41,28 +37,61 @@ enum CheckError {
     Io(#[from] io::Error),
 }
 
-/// Runs the subcommand. Must be called before any other thread is started.
-pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
-    let (Some(directory), None) = (arguments.next(), arguments.next()) else {
-        eprintln!("usage: shoald {SUBCOMMAND} DIRECTORY");
-        return ExitCode::from(2);
-    };
+/// Forks the process that runs a check. Returns it with its output. It exits with 0 if the check succeeded.
+///
+/// Must be called in a process with one thread.
+pub fn start(directory: &BundleDir) -> io::Result<(Pid, PipeReader)> {
+    let (output, writer) = pipe()?;
 
-    let (succeeded, output) = run(&BundleDir(PathBuf::from(directory)))
-        .unwrap_or_else(|error| (false, error.to_string().into_bytes()));
+    // SAFETY: this process has one thread, so its child may call any function.
+    match unsafe { libc::fork() } {
+        0 => {
+            let succeeded = catch_unwind(|| run_in_child(directory, writer)).unwrap_or(false);
+            // SAFETY: this runs no destructor of the supervisor's values, whose descriptors are closed.
+            unsafe { libc::_exit(i32::from(!succeeded)) }
+        }
+        -1 => Err(io::Error::last_os_error()),
+        pid => Ok((
+            Pid::from_raw(pid).ok_or(io::ErrorKind::InvalidData)?,
+            output,
+        )),
+    }
+}
+
+/// Runs the check and writes its output. Returns whether it succeeded.
+fn run_in_child(directory: &BundleDir, mut writer: PipeWriter) -> bool {
+    reset_signals();
+    let result = close_others(&writer)
+        .map_err(CheckError::from)
+        .and_then(|()| run(directory));
+    let (succeeded, output) =
+        result.unwrap_or_else(|error| (false, error.to_string().into_bytes()));
 
     // The supervisor may have exited with the container.
-    let _ = io::stdout().write_all(&output);
-    if succeeded {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::FAILURE
+    let _ = writer.write_all(&output);
+    succeeded
+}
+
+/// Closes the supervisor's files, which a container that may trace could otherwise reach through the check's process.
+fn close_others(kept: &PipeWriter) -> io::Result<()> {
+    // Standard input is `/dev/null`, and standard error the supervisor's log.
+    rustix::stdio::dup2_stderr(io::stdin())?;
+
+    let entries = fs::read_dir("/proc/self/fd")?.collect::<io::Result<Vec<_>>>()?;
+    let open = entries
+        .into_iter()
+        .filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+    for descriptor in Vec::<RawFd>::from_iter(open) {
+        if descriptor > libc::STDERR_FILENO && descriptor != kept.as_raw_fd() {
+            // SAFETY: the values that own these descriptors are never used again in this process.
+            unsafe { libc::close(descriptor) };
+        }
     }
+    Ok(())
 }
 
 /// Runs the check. Returns whether it succeeded, and its output.
 fn run(directory: &BundleDir) -> Result<(bool, Vec<u8>), CheckError> {
-    SealedExe::current()?; // a container could modify a binary that is not a sealed copy
     let bundle = directory.bundle()?;
     let policy = bundle.health.as_ref().ok_or(CheckError::NoHealthCheck)?;
 

@@ -3,21 +3,19 @@
 //! This module makes no decisions: [`Checks`] determines when a check is due and what follows from its result. The
 //! state is in the supervisor, so checks continue while the daemon is down.
 
-use std::io::{self, Read};
+use std::io::{self, PipeReader, Read};
 use std::os::fd::{AsFd, BorrowedFd};
-use std::os::unix::process::CommandExt;
-use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use rustix::process::{Pid, Signal, kill_process};
 use shoal_control::task::health::{Checks, OUTPUT_BYTES_MAX, Policy};
 use shoal_fs::write_json;
 use shoal_protocol::{Time, WallTime};
 
-use super::check;
+use super::{check, reap};
 use crate::clock::wall_now;
 use crate::embedded::bundle::{BundleDir, CHECK_LOG_MAX, CheckRecord, HealthRecord};
 use crate::embedded::cgroup;
-use crate::embedded::process::sealed_exe::{self, SealedExe};
 
 /// Time after a check's own timeout at which its process is killed. Normally the process enforces the timeout itself.
 const KILL_MARGIN: Duration = Duration::from_secs(5);
@@ -41,8 +39,8 @@ pub struct Monitor {
 }
 
 struct RunningCheck {
-    child: Child,
-    output: ChildStdout,
+    child: Pid,
+    output: PipeReader,
     text: Vec<u8>,
     began: Time,
     began_wall: WallTime,
@@ -93,14 +91,15 @@ impl Monitor {
                 self.running = Some(running);
                 return;
             }
-            let _ = running.child.kill();
+            let _ = kill_process(running.child, Signal::KILL);
         }
 
-        let status = running.child.wait().ok();
+        // The process exits with 0 or 1 unless it was killed.
+        let code = reap(running.child).ok().filter(|code| *code <= 1);
         let check = CheckRecord {
             began: running.began_wall,
             ended: wall_now(),
-            code: status.and_then(|status| status.code()).unwrap_or(-1),
+            code: code.unwrap_or(-1),
             output: String::from_utf8_lossy(&running.text).into_owned(),
         };
         // A check in a paused container says nothing about its program.
@@ -166,30 +165,19 @@ impl Monitor {
 
 impl RunningCheck {
     fn spawn(directory: &BundleDir, began: Time) -> io::Result<Self> {
-        let mut child = Command::new(SealedExe::current()?.path())
-            .arg0(sealed_exe::NAME)
-            .arg(check::SUBCOMMAND)
-            .arg(&directory.0)
-            .env_clear()
-            .current_dir("/")
-            .stdin(Stdio::null())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::null())
-            .spawn()?;
-
-        match child.stdout.take() {
-            Some(output) if rustix::io::ioctl_fionbio(&output, true).is_ok() => Ok(Self {
-                child,
-                output,
-                text: Vec::new(),
-                began,
-                began_wall: wall_now(),
-            }),
-            Some(_) | None => {
-                kill_and_reap(&mut child);
-                Err(io::ErrorKind::BrokenPipe.into())
-            }
+        let (child, output) = check::start(directory)?;
+        if let Err(error) = rustix::io::ioctl_fionbio(&output, true) {
+            kill_and_reap(child);
+            return Err(error.into());
         }
+
+        Ok(Self {
+            child,
+            output,
+            text: Vec::new(),
+            began,
+            began_wall: wall_now(),
+        })
     }
 
     /// Reads the available output. Returns true if more will come: the process keeps its output open until it exits.
@@ -210,13 +198,13 @@ impl RunningCheck {
 
 impl Drop for Monitor {
     fn drop(&mut self) {
-        if let Some(running) = &mut self.running {
-            kill_and_reap(&mut running.child);
+        if let Some(running) = &self.running {
+            kill_and_reap(running.child);
         }
     }
 }
 
-fn kill_and_reap(child: &mut Child) {
-    let _ = child.kill();
-    let _ = child.wait();
+fn kill_and_reap(child: Pid) {
+    let _ = kill_process(child, Signal::KILL);
+    let _ = reap(child);
 }

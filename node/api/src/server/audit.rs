@@ -13,6 +13,7 @@ use futures::{StreamExt, stream};
 use serde::Deserialize;
 use shoal_control::task::lifecycle::ellipsize;
 use shoal_protocol::{Kind, json};
+use shoal_release::Submission;
 use tokio::time::{Instant, timeout, timeout_at};
 use tracing::Span;
 
@@ -62,7 +63,15 @@ pub(super) async fn begin(api: &Api, caller: &Caller, request: &mut Request) -> 
     let object = if permit.is_none() {
         None
     } else if request.method() == Method::POST && is_named_in_body(path) && !caller.read_only {
-        name_in_body(request.body_mut()).await
+        names_in_object(&peek_body(request.body_mut()).await)
+    } else if request.method() == Method::POST
+        && let Some(stack) = released_stack(path)
+        && !caller.read_only
+    {
+        Some(names_in_release(
+            stack,
+            &peek_body(request.body_mut()).await,
+        ))
     } else if let Some(name) = name_in_query(&uri) {
         Some(name)
     } else {
@@ -138,8 +147,14 @@ fn is_named_in_body(path: &str) -> bool {
     .contains(&path)
 }
 
-/// Returns the names in a JSON body, which can still be read afterwards.
-async fn name_in_body(body: &mut Body) -> Option<String> {
+/// Returns the stack to whose releases a path leads.
+fn released_stack(path: &str) -> Option<&str> {
+    path.strip_prefix("/shoal/stacks/")?
+        .strip_suffix("/releases")
+}
+
+/// Returns the beginning of a body, which can still be read afterwards.
+async fn peek_body(body: &mut Body) -> Vec<u8> {
     let deadline = Instant::now() + LOOKUP_TIMEOUT;
     let mut rest = std::mem::take(body).into_data_stream().fuse();
     let (mut read, mut text) = (Vec::new(), Vec::new());
@@ -154,8 +169,31 @@ async fn name_in_body(body: &mut Body) -> Option<String> {
         }
     }
     *body = Body::from_stream(stream::iter(read).chain(rest));
+    text
+}
 
-    let named: Named = json::read(str::from_utf8(&text).ok()?).ok()?;
+/// Returns the name of a stack, followed by those of the services that its submitted release writes or removes.
+fn names_in_release(stack: &str, body: &[u8]) -> String {
+    let Submission { plan, .. } = serde_json::from_slice(body).unwrap_or_default();
+    let steps = plan
+        .steps
+        .iter()
+        .filter(|step| step.change != shoal_release::Change::Keep);
+    let replaced = plan.steps.iter().flat_map(|step| &step.handover.replaces);
+
+    let mut names = vec![stack];
+    names.extend(steps.map(|step| step.spec.name.as_str()));
+    names.extend(
+        replaced
+            .chain(&plan.pruned)
+            .map(|removal| removal.name.as_str()),
+    );
+    names.join(", ")
+}
+
+/// Returns the names in the JSON body of a request that creates objects.
+fn names_in_object(body: &[u8]) -> Option<String> {
+    let named: Named = json::read(str::from_utf8(body).ok()?).ok()?;
     let specs = named
         .services
         .into_iter()
@@ -228,6 +266,27 @@ mod tests {
         ] {
             assert_eq!(is_mutating(&method, path), want, "{method} {path}");
         }
+    }
+
+    #[test]
+    fn a_release_names_its_stack_and_the_services_that_it_changes() {
+        let mut submission = Submission::default();
+        for (name, change) in [
+            ("shop_web", shoal_release::Change::Update),
+            ("shop_db", shoal_release::Change::Keep),
+        ] {
+            let mut step = shoal_release::Step {
+                change,
+                ..Default::default()
+            };
+            step.spec.name = name.to_owned();
+            submission.plan.steps.push(step);
+        }
+        let body = serde_json::to_vec(&submission).unwrap();
+
+        assert_eq!(released_stack("/shoal/stacks/shop/releases"), Some("shop"));
+        assert_eq!(names_in_release("shop", &body), "shop, shop_web");
+        assert_eq!(names_in_release("shop", b"{"), "shop");
     }
 
     #[test]

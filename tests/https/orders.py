@@ -16,7 +16,7 @@ from django.db import connection, models
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.urls import path
 from gunicorn.app.base import BaseApplication
-from redis import Redis
+from redis import Redis, RedisError
 from rq import Queue, SimpleWorker
 
 VERSION = os.environ["VERSION"]
@@ -86,6 +86,16 @@ def migrate() -> None:
                 editor.add_field(Order, field)
 
 
+def wait_for_queue() -> None:
+    """RQ exits if Redis is down at its start, as it is for a moment after the loss of its node."""
+    while True:
+        try:
+            Redis("queue", socket_timeout=2).ping()
+            return
+        except RedisError:
+            time.sleep(0.2)
+
+
 def main(role: str) -> None:
     if FAULT == f"{role}-exits":
         raise ImportError("No module named 'flsak'")
@@ -95,6 +105,7 @@ def main(role: str) -> None:
     if role == "migrate":
         migrate()
     elif role == "worker":
+        wait_for_queue()
         SimpleWorker(["default"], connection=Redis("queue")).work()
     else:
         time.sleep({"slow": 60, "slower": 105, "never-listens": 9999}.get(FAULT, 0))

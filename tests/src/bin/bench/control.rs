@@ -1,4 +1,4 @@
-//! Measures scheduling and the API without the time that containers take to start.
+//! Measures scheduling without the time that containers take to start.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use shoal_tests::http;
-use shoal_tests::lab::{IMAGE, Lab, Node};
+use shoal_tests::lab::{IMAGE, Lab};
 use shoal_tests::shoal;
 use shoal_tests::wait::wait_until;
 
@@ -29,25 +29,6 @@ const MANY_PAUSE: Duration = Duration::from_millis(10);
 
 /// Number of services that are created one after another.
 const ASSIGN_ROUNDS: usize = 20;
-
-/// Number of times that each list is requested.
-const LS_ROUNDS: usize = 50;
-
-/// Number of services while listing, and of tasks of each: 1,000 tasks together.
-const LS_SERVICES: usize = 10;
-const LS_TASKS_EACH: usize = 100;
-
-/// Other paths that are measured with the same tasks: those of `node ls`, `service ps`, `service inspect`, `info` and
-/// monitoring.
-const API_PATHS: [&str; 7] = [
-    "/_ping",
-    "/info",
-    "/nodes",
-    "/services/many-0",
-    "/tasks",
-    "/shoal/status",
-    "/metrics",
-];
 
 /// Measures the time from sending `POST /services/create` until the same node lists ten assigned tasks. Also measures
 /// an fsync, for comparison. The nodes reject the tasks, as ten containers that start on the same CPUs would
@@ -87,7 +68,7 @@ fn assign_ms(lab: &Lab, name: &str, replicas: usize, pause: Duration) -> Result<
     let filters = http::encoded(&json!({"service": {name: true}}).to_string());
 
     let start = Instant::now();
-    create_with(lab, name, replicas, template)?;
+    create(lab, name, replicas, template)?;
     loop {
         let tasks = get(lab, &format!("/tasks?filters={filters}"))?;
         let tasks = tasks.as_array().context("tasks are not a list")?;
@@ -109,58 +90,7 @@ fn assign_ms(lab: &Lab, name: &str, replicas: usize, pause: Duration) -> Result<
     }
 }
 
-/// Measures `GET /services?status=true`, the request of `service ls`, while the cluster has 1,000 tasks in ten
-/// services. A constraint keeps the tasks from being placed, because so many containers would slow down the machine.
-pub(crate) fn ls(printer: &Printer, args: &LabArgs) -> Result<()> {
-    let lab = five_nodes(args)?;
-    for service in 0..LS_SERVICES {
-        create(
-            &lab,
-            &format!("many-{service}"),
-            LS_TASKS_EACH,
-            &["node.labels.nowhere==true"],
-        )?;
-    }
-    wait_until("a thousand tasks are listed", API_WAIT, || {
-        Ok(get(&lab, "/tasks")?
-            .as_array()
-            .is_some_and(|tasks| tasks.len() == LS_SERVICES * LS_TASKS_EACH))
-    })?;
-    let mut took_ms = Vec::new();
-    for _ in 0..LS_ROUNDS {
-        let start = Instant::now();
-        let services = get(&lab, "/services?status=true")?;
-        took_ms.push(start.elapsed().as_secs_f64() * 1000.0);
-        let desired = |service: &Value| {
-            service["ServiceStatus"]["DesiredTasks"].as_u64() == Some(LS_TASKS_EACH as u64)
-        };
-        let all = services.as_array().context("services are not a list")?;
-        ensure!(
-            all.len() == LS_SERVICES && all.iter().all(desired),
-            "not all services were counted: {services}"
-        );
-    }
-    printer.spread("ls-1000", &took_ms, "ms", &[]);
-    for path in API_PATHS {
-        let mut took_ms = Vec::new();
-        for _ in 0..LS_ROUNDS {
-            let start = Instant::now();
-            get_bytes(lab.node(1), path)?;
-            took_ms.push(start.elapsed().as_secs_f64() * 1000.0);
-        }
-        printer.spread(&format!("api {path}"), &took_ms, "ms", &[]);
-    }
-    Ok(())
-}
-
-/// Creates a service with placement constraints through node 1.
-pub(crate) fn create(lab: &Lab, name: &str, replicas: usize, constraints: &[&str]) -> Result<()> {
-    let template =
-        json!({"ContainerSpec": {"Image": IMAGE}, "Placement": {"Constraints": constraints}});
-    create_with(lab, name, replicas, template)
-}
-
-fn create_with(lab: &Lab, name: &str, replicas: usize, template: Value) -> Result<()> {
+fn create(lab: &Lab, name: &str, replicas: usize, template: Value) -> Result<()> {
     let spec = json!({"Name": name, "TaskTemplate": template, "Mode": {"Replicated": {"Replicas": replicas}}});
     let answer = http::unix(
         &lab.node(1).socket(),
@@ -186,56 +116,15 @@ fn remove(lab: &Lab, name: &str) -> Result<()> {
     Ok(())
 }
 
-/// Stores a small config through node 1.
-pub(crate) fn create_config(lab: &Lab, name: &str) -> Result<()> {
-    let spec = json!({"Name": name, "Data": "bmV3cw=="}).to_string();
-    let answer = http::unix(
-        &lab.node(1).socket(),
-        "POST",
-        "/configs/create",
-        &spec,
-        API_WAIT,
-    )?;
-    ensure!(
-        answer.status == 201,
-        "create: {} {}",
-        answer.status,
-        String::from_utf8_lossy(&answer.body)
-    );
-    Ok(())
-}
-
-/// Returns whether a node knows a config.
-pub(crate) fn has_config(node: Node<'_>, name: &str) -> Result<bool> {
-    let answer = http::unix(
-        &node.socket(),
-        "GET",
-        &format!("/configs/{name}"),
-        "",
-        API_WAIT,
-    )?;
-    ensure!(
-        [200, 404].contains(&answer.status),
-        "{}",
-        String::from_utf8_lossy(&answer.body)
-    );
-    Ok(answer.status == 200)
-}
-
 fn get(lab: &Lab, path: &str) -> Result<Value> {
-    serde_json::from_slice(&get_bytes(lab.node(1), path)?)
-        .with_context(|| format!("{path}: not JSON"))
-}
-
-fn get_bytes(node: Node<'_>, path: &str) -> Result<Vec<u8>> {
-    let answer = http::unix(&node.socket(), "GET", path, "", API_WAIT)?;
+    let answer = http::unix(&lab.node(1).socket(), "GET", path, "", API_WAIT)?;
     ensure!(
         answer.status == 200,
         "{path}: {} {}",
         answer.status,
         String::from_utf8_lossy(&answer.body)
     );
-    Ok(answer.body)
+    serde_json::from_slice(&answer.body).with_context(|| format!("{path}: not JSON"))
 }
 
 /// Measures appending 4 kB to a file and syncing it, in the directory of node 1.

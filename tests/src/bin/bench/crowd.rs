@@ -15,9 +15,6 @@ use super::{LabArgs, Printer};
 
 const NODES: usize = 100;
 
-/// Number of nodes in the comparison of peers with managers and workers.
-const PEERS: usize = 50;
-
 /// Time over which the idle cost is averaged.
 const WINDOW: Duration = Duration::from_secs(30);
 
@@ -56,46 +53,6 @@ pub(crate) fn crowd(printer: &Printer, args: &LabArgs) -> Result<()> {
         printer.figure(&format!("crowd-failover-{name}"), seconds, "s", 1, None);
     }
     printer.figure("crowd-name", rename(&lab)?.as_secs_f64(), "s", 1, None);
-    Ok(())
-}
-
-/// Measures the same number of nodes as three managers with workers, and as peers.
-pub(crate) fn peers(printer: &Printer, args: &LabArgs) -> Result<()> {
-    for (name, are_peers) in [("roles", false), ("peers", true)] {
-        let mut config = LabConfig::new(&args.dir, PEERS, args.driver)?;
-        if !are_peers {
-            config.use_roles();
-        }
-        let lab = Guard(Lab::create(config)?);
-        network::SHOAL.add_static_neighbours(PEERS)?;
-        printer.figure(
-            &format!("{name}-join"),
-            join(&lab)?.as_secs_f64(),
-            "s",
-            1,
-            None,
-        );
-        lab.load_image()?;
-        serve(&lab)?;
-
-        wait_until("only the hubs have many links", WAIT, || {
-            std::thread::sleep(SETTLE);
-            let counts = lab.nodes().map(links).collect::<Result<Vec<_>>>()?;
-            Ok(counts.iter().filter(|links| **links >= 25.0).count() <= 7)
-        })?;
-        Cost::of(&lab, WINDOW)?.print(printer, name);
-
-        let with_tasks: Vec<usize> = lab
-            .nodes()
-            .filter(|node| !node.tasks().is_empty())
-            .map(|node| node.index)
-            .collect();
-        let victims = with_tasks.iter().rev().take(3);
-        let seconds = victims
-            .map(|victim| lab.lose(Loss::Crash, *victim))
-            .collect::<Result<Vec<_>>>()?;
-        printer.spread(&format!("{name}-failover-crash"), &seconds, "s", &[]);
-    }
     Ok(())
 }
 

@@ -96,7 +96,7 @@ pub(crate) trait Cluster {
 }
 
 /// Seconds of each round, by kind of the lost node: `-worker`, `-holder`, `-other`, and an empty name for all rounds.
-pub(crate) type Took = BTreeMap<&'static str, Vec<f64>>;
+type Took = BTreeMap<&'static str, Vec<f64>>;
 
 /// Measures failovers on Swarm and on shoal, for the given numbers of rounds.
 pub(crate) fn compare(
@@ -142,7 +142,7 @@ pub(crate) fn compare(
 }
 
 /// Makes one node fail in each round.
-pub(crate) fn rounds(name: &str, cluster: &dyn Cluster, loss: Loss, rounds: usize) -> Result<Took> {
+fn rounds(name: &str, cluster: &dyn Cluster, loss: Loss, rounds: usize) -> Result<Took> {
     let mut took = Took::new();
     for round in 0..rounds {
         let (kind, victim) = choose_victim(cluster, round)?;

@@ -1,5 +1,5 @@
 //! Compares the HTTP proxy with Caddy, Traefik, nginx and HAProxy on one node, with the same certificate (ECDSA P-256,
-//! TLS 1.3) and the same two tasks. Also measures a node whose tasks are all on another one, and a large table.
+//! TLS 1.3) and the same two tasks. Also measures a node whose tasks are all on another one.
 //!
 //! Clients and tasks share the CPUs with the proxy, which brings all rates closer together. So the CPU
 //! time that the proxy itself takes for a request is printed too.
@@ -40,10 +40,6 @@ const CLIENTS: usize = 16;
 
 /// `SHOAL_CONNECTIONS` sets another number, for a machine that cannot open so many before the first times out.
 const IDLE_CONNECTIONS: usize = 10_000;
-
-/// The large table has this many further services, each with this many names.
-const SERVICES: usize = 20;
-const NAMES_PER_SERVICE: usize = 50;
 
 /// The name and unit of each figure in a [`Sample`].
 const FIGURES: [(&str, &str); 3] = [("", "requests/s"), ("-p99", "ms"), ("-cpu", "us/request")];
@@ -90,7 +86,7 @@ pub(crate) fn https(
     proxies
         .iter()
         .chain([&tunnel])
-        .try_for_each(|proxy| bench.wait_status(proxy, HOST, Some(200)))?;
+        .try_for_each(|proxy| bench.wait_ready(proxy))?;
 
     // This comes first, while no proxy has free memory from an earlier load.
     if selection.has_load("idle") {
@@ -114,9 +110,6 @@ pub(crate) fn https(
     if selection.has_load("h2") {
         bench.compare("https-h2", measured, |proxy| bench.h2load(proxy, HTTP2))?;
     }
-    if selection.has_load("routes") {
-        bench.many_routes(&proxies[0], &proxies[proxies.len() - 1])?;
-    }
 
     eprintln!("load average {}", load_average());
     Ok(())
@@ -126,25 +119,19 @@ pub(crate) fn https(
 fn deploy(lab: &Lab) -> Result<TlsClient> {
     lab.form()?;
     lab.load_image()?;
-    let made = rcgen::generate_simple_self_signed([HOST.to_owned(), format!("*.{HOST}")])?;
+    let made = rcgen::generate_simple_self_signed([HOST.to_owned()])?;
     let path = lab.config.dir.join("site.pem");
     fs::write(&path, made.cert.pem() + &made.signing_key.serialize_pem())?;
     lab.node(1)
         .shoal()
         .ok(&["secret", "create", "site", &path.to_string_lossy()])?;
-    create(lab, "http", HOST, 2)?;
-    TlsClient::new(&made.cert.pem())
-}
 
-fn create(lab: &Lab, name: &str, hosts: &str, replicas: usize) -> Result<()> {
-    let line = format!(
-        "service create -d --name {name} --replicas {replicas} --constraint node.hostname==n1 \
-         --label shoal.http.80={hosts} --label shoal.http.80.tls=secret:site {IMAGE}"
+    let create = format!(
+        "service create -d --name http --replicas 2 --constraint node.hostname==n1 \
+         --label shoal.http.80={HOST} --label shoal.http.80.tls=secret:site {IMAGE}"
     );
-    lab.node(1)
-        .shoal()
-        .ok(&Vec::from_iter(line.split(' ')))
-        .map(drop)
+    lab.node(1).shoal().ok(&Vec::from_iter(create.split(' ')))?;
+    TlsClient::new(&made.cert.pem())
 }
 
 struct Bench<'a> {
@@ -201,51 +188,6 @@ impl Bench<'_> {
                 own,
             );
         }
-    }
-
-    /// Measures shoal in turns with one route and with 1,000 more.
-    fn many_routes(&self, shoal: &Proxy, other: &Proxy) -> Result<()> {
-        let services: Vec<String> = (0..SERVICES).map(|number| format!("s{number}")).collect();
-        let last_host = format!("s{}-0.{HOST}", SERVICES - 1);
-        let hosts = |service: &String| {
-            Vec::from_iter((0..NAMES_PER_SERVICE).map(|it| format!("{service}-{it}.{HOST}")))
-        };
-        let mut one = Vec::new();
-        let mut many = Vec::new();
-        for _ in 0..self.rounds {
-            one.push(sample(shoal, |proxy| self.h2load(proxy, HTTP1))?);
-            for service in &services {
-                create(self.lab, service, &hosts(service).join(","), 0)?;
-            }
-            // Installing the certificates is no cost of a request.
-            for host in services.iter().flat_map(hosts) {
-                [shoal, other]
-                    .into_iter()
-                    .try_for_each(|proxy| self.wait_status(proxy, &host, Some(503)))?;
-            }
-            many.push(sample(shoal, |proxy| self.h2load(proxy, HTTP1))?);
-            services.iter().try_for_each(|service| {
-                self.lab
-                    .node(1)
-                    .shoal()
-                    .ok(&["service", "rm", service])
-                    .map(drop)
-            })?;
-            self.wait_status(shoal, &last_host, None)?;
-        }
-        for (figure, (suffix, unit)) in FIGURES.into_iter().enumerate() {
-            let name = format!("https-1000-routes{suffix}");
-            let base = Some(median_of(&one, figure));
-            self.printer.against(
-                "one route",
-                &name,
-                median_of(&many, figure),
-                unit,
-                self.rounds,
-                base,
-            );
-        }
-        Ok(())
     }
 
     /// Sends requests on kept connections, and returns the latency of each.
@@ -306,31 +248,18 @@ impl Bench<'_> {
         Ok(growth as f64 * 1024.0 / 1e6)
     }
 
-    /// Waits until a request for `host` gets a status, or none.
-    fn wait_status(&self, proxy: &Proxy, host: &str, want: Option<u16>) -> Result<()> {
-        let status = || {
-            http::in_namespace(proxy.namespace.as_deref(), || {
-                Ok(self.request(proxy, host)?.0)
-            })
-        };
-        let waited = wait_until(
-            &format!("{} answers {want:?}", proxy.name),
-            3 * LIMIT,
-            || Ok(status().ok() == want),
-        );
+    fn wait_ready(&self, proxy: &Proxy) -> Result<()> {
+        let open = || http::in_namespace(proxy.namespace.as_deref(), || self.open(proxy));
+        let waited = wait_until(&format!("{} responds", proxy.name), 3 * LIMIT, || {
+            Ok(open().is_ok())
+        });
         waited
             .map(drop)
             .with_context(|| fs::read_to_string(&proxy.log).unwrap_or_default())
     }
 
-    fn open(&self, proxy: &Proxy) -> Result<TcpStream> {
-        let (status, socket) = self.request(proxy, HOST)?;
-        ensure!(status == 200, "a request got status {status}");
-        Ok(socket)
-    }
-
     /// Sends a request from the next of 1,000 loopback addresses, since shoal limits the handshakes of one client.
-    fn request(&self, proxy: &Proxy, host: &str) -> Result<(u16, TcpStream)> {
+    fn open(&self, proxy: &Proxy) -> Result<TcpStream> {
         let source = Ipv4Addr::new(127, 1, 0, 0).to_bits()
             + self.connections.fetch_add(1, Ordering::Relaxed) % 1000;
         let socket = rustix::net::socket_with(
@@ -345,10 +274,10 @@ impl Bench<'_> {
             &SocketAddr::from((Ipv4Addr::LOCALHOST, proxy.port)),
         )?;
         let mut socket = TcpStream::from(socket);
-        Ok((
-            self.client.get(&mut socket, host, "/health", LIMIT)?.status,
-            socket,
-        ))
+
+        let status = self.client.get(&mut socket, HOST, "/health", LIMIT)?.status;
+        ensure!(status == 200, "a request got status {status}");
+        Ok(socket)
     }
 }
 

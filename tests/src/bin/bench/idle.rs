@@ -5,26 +5,16 @@ use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use serde_json::json;
 use shoal_tests::http;
 use shoal_tests::lab::{IMAGE, Lab, Node};
-use shoal_tests::wait::wait_until;
 
-use super::{LabArgs, Printer, control, five_nodes};
+use super::{LabArgs, Printer, five_nodes};
 
 /// Time over which the cost is averaged.
 const WINDOW: Duration = Duration::from_secs(60);
 
 /// Time before a measurement for the effects of earlier actions to end.
 pub(crate) const SETTLE: Duration = Duration::from_secs(10);
-
-/// Objects with which memory is measured: `SERVICES` without slots, then `SLOTS` in `SLOTTED` more services.
-const SERVICES: usize = 1_000;
-const SLOTS: usize = 10_000;
-const SLOTTED: usize = 10;
-
-/// Timeout for all slots to reach all nodes.
-const SLOTS_WAIT: Duration = Duration::from_secs(60);
 
 /// Clock ticks per second in `/proc/PID/stat`. Source: Linux, `USER_HZ`, 100 on all architectures that Rust's std
 /// supports.
@@ -125,68 +115,6 @@ pub(crate) fn idle(printer: &Printer, args: &LabArgs) -> Result<()> {
     ])?;
     std::thread::sleep(SETTLE);
     Cost::of(&lab, WINDOW)?.print(printer, "idle");
-    Ok(())
-}
-
-/// Measures the growth of a daemon's memory with 1,000 services, and with 10,000 slots of ten more services. A
-/// constraint keeps the tasks from being placed, because the machine could not run so many containers.
-pub(crate) fn memory(printer: &Printer, args: &LabArgs) -> Result<()> {
-    let lab = five_nodes(args)?;
-    let rss = || -> Result<Vec<f64>> {
-        std::thread::sleep(SETTLE);
-        lab.nodes().map(rss_of).collect()
-    };
-    let growth = |before: &[f64], after: &[f64]| -> Vec<f64> {
-        before
-            .iter()
-            .zip(after)
-            .map(|(before, after)| after - before)
-            .collect()
-    };
-    let empty = rss()?;
-    for service in 0..SERVICES {
-        control::create(&lab, &format!("service-{service}"), 0, &[])?;
-    }
-    let services = rss()?;
-    printer.spread("memory-empty", &empty, "MB", &[]);
-    printer.spread(
-        "memory-1000-services",
-        &growth(&empty, &services),
-        "MB more",
-        &[],
-    );
-    for service in 0..SLOTTED {
-        control::create(
-            &lab,
-            &format!("slots-{service}"),
-            SLOTS / SLOTTED,
-            &["node.labels.nowhere==true"],
-        )?;
-    }
-    wait_until("all slots are listed everywhere", SLOTS_WAIT, || {
-        let filter = http::encoded(&json!({"desired-state": ["running"]}).to_string());
-        for node in lab.nodes() {
-            let answer = http::unix(
-                &node.socket(),
-                "GET",
-                &format!("/tasks?filters={filter}"),
-                "",
-                SLOTS_WAIT,
-            )?;
-            let tasks: Vec<serde::de::IgnoredAny> = serde_json::from_slice(&answer.body)?;
-            if tasks.len() != SLOTS {
-                return Ok(false);
-            }
-        }
-        Ok(true)
-    })?;
-    // Includes the memory that listing all tasks took, since the allocator does not return it.
-    printer.spread(
-        "memory-10000-slots",
-        &growth(&services, &rss()?),
-        "MB more",
-        &[],
-    );
     Ok(())
 }
 

@@ -22,7 +22,6 @@ mod crowd;
 mod database;
 mod distance;
 mod failover;
-mod growth;
 mod haproxy;
 mod https;
 mod idle;
@@ -104,22 +103,14 @@ enum Name {
     Assign,
     /// The same for a service of 1,000 tasks
     AssignMany,
-    /// Time to list services with 1,000 tasks through the API
-    Ls,
     /// Memory, CPU and traffic of five nodes with one service of ten
     Idle,
     /// Three peers with 5 and with 50 stacks: idle cost, and CPU time of an update
     Stacks,
-    /// Memory of a daemon for 1,000 services and for 10,000 slots
-    Memory,
-    /// Clusters of 3, 5, 10 and 20 nodes: joining, idle cost, failover
-    Growth,
     /// Simulated clusters of 10 to 1,000 nodes: messages, CPU time, failover
     Thousand,
     /// 100 real daemons: joining, links, idle cost, failover, names
     Crowd,
-    /// 50 peers beside 50 nodes with three managers: idle cost, failover
-    Peers,
     /// Time of a rolling update of ten replicas, one at a time
     Update,
     /// Failed requests during a rolling update under 500 requests per second
@@ -138,8 +129,6 @@ enum Name {
     Changes,
     /// Time until all tasks of a killed node are replaced and answer
     FailoverCrash,
-    /// The same for a node that is disconnected and then killed
-    FailoverCutKill,
     /// The same for a node that is disconnected
     FailoverCut,
     /// Live nodes that are declared failed while 5% of packets are lost
@@ -322,14 +311,10 @@ fn run(args: &Args) -> Result<()> {
             Name::Placement => placement::placement(&printer),
             Name::Assign => control::assign(&printer, &lab)?,
             Name::AssignMany => control::assign_many(&printer, &lab)?,
-            Name::Ls => control::ls(&printer, &lab)?,
             Name::Idle => idle::idle(&printer, &lab)?,
             Name::Stacks => stacks::stacks(&printer, &lab)?,
-            Name::Memory => idle::memory(&printer, &lab)?,
-            Name::Growth => growth::growth(&printer, &lab)?,
             Name::Thousand => thousand::thousand(&printer)?,
             Name::Crowd => crowd::crowd(&printer, &lab)?,
-            Name::Peers => crowd::peers(&printer, &lab)?,
             Name::Update => rollout::update(&printer, &lab, args.swarm)?,
             Name::LoadUpdate => rollout::load_update(&printer, &lab)?,
             Name::Scale => rollout::scale(&printer, &lab, args.swarm)?,
@@ -341,7 +326,6 @@ fn run(args: &Args) -> Result<()> {
             }
             Name::Changes => changes::changes(&printer, &lab, &args.selection)?,
             Name::FailoverCrash => failover(Loss::Crash)?,
-            Name::FailoverCutKill => failover(Loss::CutThenKill)?,
             Name::FailoverCut => failover(Loss::Cut)?,
             Name::FalseAlarmsLoss => {
                 alarms::false_alarms(&printer, &lab, Disturbance::Loss, args.duration)?

@@ -12,7 +12,7 @@ pub(crate) struct Selection {
     /// Only the ways whose names match, such as 'vxlan|swarm$'
     #[arg(long, value_name = "REGEX")]
     ways: Option<Regex>,
-    /// Only the loads whose names match: new, kept, bulk; in 'https' idle, new, h1, h2, routes; in 'changes' idle, serve, write
+    /// Only the loads whose names match: new, kept, bulk; in 'https' idle, new, h1, h2; in 'changes' idle, serve, write
     #[arg(long, value_name = "REGEX")]
     loads: Option<Regex>,
     /// Number of measurements of each way; 'https' takes --rounds instead

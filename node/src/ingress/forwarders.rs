@@ -12,6 +12,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
+use std::time::Duration;
 
 use tokio::runtime::Handle;
 use tracing::debug;
@@ -41,7 +42,7 @@ pub(super) struct LoadGuard(Arc<AtomicUsize>);
 impl Forwarders {
     /// Starts one thread per CPU.
     pub fn start() -> io::Result<Self> {
-        Self::with_threads(Self::default_count())
+        Self::with_threads(Self::default_count(), None)
     }
 
     pub(super) fn default_count() -> usize {
@@ -50,9 +51,10 @@ impl Forwarders {
             .min(FORWARDERS_MAX)
     }
 
-    pub(super) fn with_threads(count: usize) -> io::Result<Self> {
+    /// Starts threads that have this time slice, or the kernel's default.
+    pub(super) fn with_threads(count: usize, time_slice: Option<Duration>) -> io::Result<Self> {
         let forwarders = (0..count)
-            .map(Forwarder::start)
+            .map(|number| Forwarder::start(number, time_slice))
             .collect::<io::Result<_>>()?;
         Ok(Self { forwarders })
     }
@@ -120,9 +122,13 @@ impl Forwarder {
     }
 
     /// Starts a forwarder on a thread of its own.
-    fn start(number: usize) -> io::Result<Self> {
+    fn start(number: usize, time_slice: Option<Duration>) -> io::Result<Self> {
         let thread = DedicatedRuntime::start(format!("ingress-{number}"))?;
-        thread.runtime().spawn(async { set_sched_batch() });
+        thread.runtime().spawn(async move {
+            if let Err(error) = set_sched_batch(time_slice) {
+                debug!(%error, "failed to set SCHED_BATCH for a thread that forwards connections");
+            }
+        });
 
         let runtime = thread.runtime().clone();
         Ok(Self {
@@ -138,17 +144,25 @@ impl Forwarder {
 
 /// Lets other threads finish their time slice when bytes arrive for this one, instead of preempting them
 /// (`SCHED_BATCH`, sched(7)). On busy CPUs a task then writes more before its data is read, so each wake-up moves more
-/// bytes.
-fn set_sched_batch() {
-    // SAFETY: the structure consists only of integers, although its fields depend on the C library.
-    let parameter: libc::sched_param = unsafe { std::mem::zeroed() };
-    // SAFETY: the parameter outlives the call, which affects only the calling thread.
-    if unsafe { libc::sched_setscheduler(0, libc::SCHED_BATCH, &raw const parameter) } != 0 {
-        debug!(
-            error = %io::Error::last_os_error(),
-            "failed to set SCHED_BATCH for a thread that forwards connections"
-        );
+/// bytes. Kernels before 6.12 ignore `time_slice`.
+fn set_sched_batch(time_slice: Option<Duration>) -> io::Result<()> {
+    let attributes = libc::sched_attr {
+        size: size_of::<libc::sched_attr>() as u32,
+        sched_policy: libc::SCHED_BATCH.cast_unsigned(),
+        sched_flags: 0,
+        // The call also sets the nice value, which the administrator may have chosen.
+        sched_nice: rustix::process::getpriority_process(None)?,
+        sched_priority: 0,
+        sched_runtime: time_slice.map_or(0, |slice| slice.as_nanos() as u64),
+        sched_deadline: 0,
+        sched_period: 0,
+    };
+
+    // SAFETY: the attributes outlive the call, which affects only the calling thread.
+    if unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw const attributes, 0) } != 0 {
+        return Err(io::Error::last_os_error());
     }
+    Ok(())
 }
 
 impl Drop for LoadGuard {
@@ -243,5 +257,27 @@ mod tests {
                 (Some(format!("ingress-{number}")), libc::SCHED_BATCH)
             );
         }
+    }
+
+    #[test]
+    fn a_thread_gets_its_time_slice_and_keeps_its_nice_value() {
+        let scheduled = thread::spawn(|| {
+            rustix::process::setpriority_process(None, 19).unwrap();
+            set_sched_batch(Some(Duration::from_micros(300))).unwrap();
+
+            // SAFETY: the structure consists only of integers.
+            let mut attributes: libc::sched_attr = unsafe { std::mem::zeroed() };
+            let size = size_of::<libc::sched_attr>();
+            // SAFETY: the call writes at most `size` bytes.
+            let result =
+                unsafe { libc::syscall(libc::SYS_sched_getattr, 0, &raw mut attributes, size, 0) };
+            assert_eq!(result, 0);
+            attributes
+        });
+
+        let attributes = scheduled.join().unwrap();
+        assert_eq!(attributes.sched_nice, 19);
+        // Kernels before 6.12 report no time slice.
+        assert!([300_000, 0].contains(&attributes.sched_runtime));
     }
 }

@@ -43,6 +43,9 @@ const REPORTS_MAX: usize = 1 << 18;
 const FAILING_MIN: Duration = Duration::from_secs(10);
 /// Silence of the daemon after which the health path fails, since no new connection to a task can be opened.
 const DAEMON_SILENCE_MAX: Duration = PING_INTERVAL.saturating_mul(2);
+/// The time slice of the threads that serve requests, which is the shortest that Linux allows. On busy CPUs such a
+/// thread runs sooner after it is woken, but gets no more CPU time.
+const TIME_SLICE: Duration = Duration::from_micros(100);
 
 /// A self-signed certificate that names no site.
 static INTERIM_CERTIFICATE: LazyLock<Option<Arc<CertifiedKey>>> = LazyLock::new(|| {
@@ -79,7 +82,7 @@ pub fn run(node: NodeId) -> io::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
-    let forwarders = Forwarders::with_threads(threads)?;
+    let forwarders = Forwarders::with_threads(threads, Some(TIME_SLICE))?;
     let passwords = DedicatedRuntime::start("passwords".to_owned())?;
     for thread in forwarders.runtimes().iter().chain([passwords.runtime()]) {
         runtime.block_on(thread.spawn(async {}))?;

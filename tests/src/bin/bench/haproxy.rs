@@ -59,7 +59,7 @@ impl HaProxy {
         fs::write(&path, config)?;
 
         let child = http::in_namespace(namespace, || {
-            // In its own session, like the daemon, because the kernel first divides CPU time among sessions.
+            // In a session of its own, as the kernel first divides CPU time among sessions.
             Command::new("setsid")
                 .args(["haproxy", "-db", "-f"])
                 .arg(&path)

@@ -6,7 +6,6 @@
 
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
-use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
@@ -20,7 +19,7 @@ use shoal_tests::{http, shoal};
 
 use crate::ingress::task_addresses;
 use crate::selection::Selection;
-use crate::throughput::LIMIT;
+use crate::throughput::{LIMIT, load_generator};
 use crate::{LabArgs, Printer, load_average, median};
 use proxies::{PEERS, Proxy};
 
@@ -194,7 +193,7 @@ impl Bench<'_> {
     fn h2load(&self, proxy: &Proxy, flags: &str) -> Result<Vec<Duration>> {
         let log = self.lab.config.dir.join("h2load.log");
         fs::write(&log, "")?;
-        let mut command = Command::new("h2load");
+        let mut command = load_generator("h2load");
         command.args(flags.split(' ')).arg("--log-file").arg(&log);
         command.args([
             format!("-D{}", WINDOW.as_secs()),

@@ -240,6 +240,14 @@ fn rate(way: &Route, kind: Kind, window: Duration) -> Result<f64> {
     })
 }
 
+/// Returns a command that runs in a session of its own. The kernel first divides CPU time among sessions, and in this
+/// one the load would take its time from the daemons' share, but not from that of a peer.
+pub(crate) fn load_generator(program: &str) -> Command {
+    let mut command = Command::new("setsid");
+    command.arg(program);
+    command
+}
+
 /// Runs one `wrk` for each address of a way, for the whole seconds of `window`. Returns the sum of their requests per
 /// second.
 fn rate_of_wrk(way: &Route, window: Duration) -> Result<f64> {
@@ -250,7 +258,7 @@ fn rate_of_wrk(way: &Route, window: Duration) -> Result<f64> {
     ];
     let seconds = format!("-d{}s", window.as_secs());
     let start = |address: &SocketAddr| {
-        let mut command = Command::new("wrk");
+        let mut command = load_generator("wrk");
         command.arg(format!("--timeout={}s", LIMIT.as_secs()));
         command
             .args(&limits)
@@ -258,7 +266,7 @@ fn rate_of_wrk(way: &Route, window: Duration) -> Result<f64> {
         command
             .stdout(Stdio::piped())
             .spawn()
-            .context("failed to start wrk: install the Debian package 'wrk'")
+            .context("failed to start wrk")
     };
     let started = http::in_namespace(way.namespace.as_deref(), || {
         Ok(way.addresses.iter().map(start).collect::<Vec<_>>())
@@ -267,7 +275,10 @@ fn rate_of_wrk(way: &Route, window: Duration) -> Result<f64> {
     for child in started {
         let output = child?.wait_with_output()?;
         let text = String::from_utf8_lossy(&output.stdout);
-        ensure!(output.status.success(), "wrk failed: {text}");
+        ensure!(
+            output.status.success(),
+            "wrk failed, or the Debian package 'wrk' is missing: {text}"
+        );
         ensure!(
             !text.contains("Non-2xx") && !text.contains("Socket errors"),
             "requests failed: {text}"

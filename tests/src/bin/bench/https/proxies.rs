@@ -77,7 +77,7 @@ impl Peer {
         fs::write(dir.join(self.config.0), fill(self.config.1))?;
         let log = dir.join(format!("{}.log", self.program));
         let file = File::create(&log)?;
-        // In its own session, as the daemon is, because the kernel first divides the CPU time among sessions.
+        // In a session of its own, as the kernel first divides CPU time among sessions.
         let mut command = Command::new("setsid");
         command
             .arg(self.program)

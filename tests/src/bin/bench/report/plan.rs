@@ -86,19 +86,24 @@ pub(super) const PLAN: &[Step] = &[
         minutes: 6.0,
     },
     Step {
+        name: "changes",
+        arguments: "changes",
+        minutes: 14.0,
+    },
+    Step {
         name: "shoal",
         arguments: "orchestrators --ways=^shoal",
         minutes: 6.0,
     },
     Step {
         name: "swarm",
-        arguments: "orchestrators --ways=^swarm",
-        minutes: 22.0,
+        arguments: "orchestrators --ways=^swarm --rounds=6",
+        minutes: 13.0,
     },
     Step {
         name: "nomad",
-        arguments: "orchestrators --ways=^nomad",
-        minutes: 45.0,
+        arguments: "orchestrators --ways=^nomad --rounds=6",
+        minutes: 27.0,
     },
     Step {
         name: "load-kill",

@@ -21,11 +21,13 @@ use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 
-pub mod bridge;
+mod bridge;
+mod bridge_name;
 mod conntrack;
 mod dns;
 mod dump;
 mod egress;
+mod host;
 mod links;
 pub mod listeners;
 mod metrics;
@@ -38,10 +40,11 @@ pub mod router;
 mod router_thread;
 pub(crate) mod tun;
 mod tunnel;
+mod uplink;
 
 pub use self::egress::Egress;
+pub use bridge_name::{BRIDGE_PREFIX, bridge_name};
 pub use dns::{DnsServerHandle, RESOLVER, start_dns_forwarder};
-pub use egress::ipv6::ipv6_uplink_name;
 use links::LinksCell;
 pub use links::{Incoming, Links, Outgoing};
 pub use metrics::OverlayMetrics;
@@ -51,6 +54,7 @@ use paths::SharedPaths;
 use plan_merge::PlanParts;
 use router::Container;
 use router_thread::{AttachmentChange, NETWORK_UNUSED, Request};
+pub use uplink::ipv6::ipv6_uplink_name;
 
 pub use crate::interfaces::ipv6_of;
 use crate::kernel;

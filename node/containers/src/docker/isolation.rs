@@ -12,7 +12,7 @@ use rtnetlink::packet_route::link::{LinkAttribute, LinkMessage};
 use rtnetlink::{Handle, LinkBridgePort};
 
 use shoal_network::kernel::{name_of_link, namespace_id};
-use shoal_network::overlay::bridge;
+use shoal_network::overlay::BRIDGE_PREFIX;
 
 /// Isolates a container's ports on bridges, except on those of the cluster's networks. `container` is its network
 /// namespace.
@@ -64,6 +64,6 @@ fn is_on_foreign_bridge(port: &LinkMessage, links: &[LinkMessage]) -> bool {
         };
         let controller = links.iter().find(|link| link.header.index == *index);
         let name = controller.and_then(name_of_link);
-        name.is_some_and(|name| !name.starts_with(bridge::NAME_PREFIX))
+        name.is_some_and(|name| !name.starts_with(BRIDGE_PREFIX))
     })
 }

@@ -17,7 +17,7 @@ use shoal_control::network::overlay::Attachment;
 use shoal_control::task::ContainerPlan;
 use shoal_control::task::plan::{LABEL_CLUSTER, LABEL_NETWORK};
 use shoal_network::kernel;
-use shoal_network::overlay::{Egress, bridge, ipv6_of};
+use shoal_network::overlay::{Egress, bridge_name, ipv6_of};
 use shoal_protocol::spec::NodeNetwork;
 use shoal_protocol::subnet::Subnet;
 use shoal_protocol::{ObjectId, TaskId};
@@ -159,7 +159,7 @@ impl DockerDriver {
         attachment: &Attachment,
     ) -> Result<EngineNetwork, DriverError> {
         let network = self.select_network(attachment).await?;
-        let bridge = bridge::name(attachment.network, attachment.subnet);
+        let bridge = bridge_name(attachment.network, attachment.subnet);
         self.create_network(attachment, &network, &bridge).await?;
 
         let connected = self

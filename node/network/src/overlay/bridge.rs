@@ -8,36 +8,23 @@
 //! bridge.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
-use std::os::fd::AsRawFd;
 
 use futures::TryStreamExt;
-use rtnetlink::packet_route::link::{InfoData, InfoVeth, LinkAttribute, LinkMessage};
 use rtnetlink::packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage,
 };
-use rtnetlink::{Handle, IpVersion, LinkUnspec, LinkVeth};
-use shoal_control::network::overlay::{Attachment, Plan, PlannedNetwork};
+use rtnetlink::{IpVersion, LinkUnspec};
+use shoal_control::network::overlay::{Plan, PlannedNetwork};
 use shoal_protocol::subnet::Subnet;
 use shoal_protocol::{NodeId, ObjectId};
-use tokio::runtime;
-use tokio::task::JoinHandle;
 
-use super::nftables;
+use super::bridge_name::bridge_name;
+use super::host::HostNamespace;
 use super::router::{PORT_PREFIX, Router, blocks, set_up_link};
-use crate::kernel::{self, delete_link, link_index, namespace_id, nft, veth_peer};
-use crate::netlink_monitor::NetlinkMonitor;
-
-/// The prefix of all names that [`name`] returns.
-pub const NAME_PREFIX: &str = "shn";
-
-/// Returns the name of the bridge for a network. Nodes that use the same engine share the bridge.
-pub fn name(network: ObjectId, subnet: Subnet) -> String {
-    let digest = kernel::digest(&format!("{network} {subnet}"));
-    format!("{NAME_PREFIX}{}", &digest[..10])
-}
+use super::{egress, nftables};
+use crate::kernel::{self, delete_link, link_index};
 
 /// Returns the names of the veth pair between a node's router and a bridge: the router's end, then the host's.
 fn veth_names(node: NodeId, bridge: &str) -> (String, String) {
@@ -47,63 +34,13 @@ fn veth_names(node: NodeId, bridge: &str) -> (String, String) {
 
 /// Returns the name of the router's port on a network's bridge.
 fn port_name(node: NodeId, network: ObjectId, subnet: Subnet) -> String {
-    veth_names(node, &name(network, subnet)).0
-}
-
-/// The host's network namespace, for use from the router thread.
-pub(super) struct HostNamespace {
-    namespace: File,
-    pub(super) handle: Handle,
-    connection: JoinHandle<()>,
-    /// Runtime whose threads are in the host's network namespace.
-    pub(super) runtime: runtime::Handle,
-    rules: String,
-    pub(super) changes: NetlinkMonitor,
-}
-
-impl Drop for HostNamespace {
-    fn drop(&mut self) {
-        self.connection.abort();
-    }
-}
-
-/// The port of a container on a bridge.
-pub(super) struct ContainerPort {
-    /// Index of the interface on the host.
-    pub(super) index: u32,
-    /// Index of its other end in the container.
-    pub(super) inner: u32,
+    veth_names(node, &bridge_name(network, subnet)).0
 }
 
 impl HostNamespace {
-    /// Opens the host's network namespace. This uses a thread of `runtime`, since the calling thread may already be in
-    /// the router's namespace.
-    pub(super) async fn new(runtime: runtime::Handle) -> io::Result<Self> {
-        let opened = runtime.spawn(async {
-            let namespace = File::open("/proc/thread-self/ns/net")?;
-            let (connection, handle, _) = rtnetlink::new_connection()?;
-            Ok::<_, io::Error>((
-                namespace,
-                handle,
-                tokio::spawn(connection),
-                NetlinkMonitor::nftables(),
-            ))
-        });
-        let (namespace, handle, connection, changes) = opened.await.map_err(io::Error::other)??;
-
-        Ok(Self {
-            namespace,
-            handle,
-            connection,
-            runtime,
-            rules: String::new(),
-            changes,
-        })
-    }
-
     /// Restores the bridge rules if another process has removed them.
     pub(super) async fn restore_rules(&self, node: NodeId) -> io::Result<()> {
-        if self.rules.is_empty() {
+        if self.bridge_rules.is_empty() {
             return Ok(());
         }
 
@@ -111,12 +48,12 @@ impl HostNamespace {
             .run_nft(nftables::list_bridge_rules(node))
             .await
             .unwrap_or_default();
-        if listed.contains("ether daddr set") || !self.rules.contains("ether daddr set") {
+        if listed.contains("ether daddr set") || !self.bridge_rules.contains("ether daddr set") {
             return Ok(());
         }
 
         tracing::warn!("another process removed the nftables rules for bridges; restoring them");
-        self.run_nft(self.rules.clone()).await.map(drop)
+        self.run_nft(self.bridge_rules.clone()).await.map(drop)
     }
 
     /// Connects the router to a network's bridge, or repairs the existing connection.
@@ -138,7 +75,7 @@ impl HostNamespace {
         if link_index(router.handle(), &inner).await?.is_none()
             || link_index(&self.handle, &outer).await?.is_none()
         {
-            self.add_veth(router, node, network.mtu, &inner, &outer)
+            self.add_veth(router.handle(), node, network.mtu, &inner, &outer)
                 .await?;
         }
 
@@ -160,89 +97,6 @@ impl HostNamespace {
             .map_err(io::Error::other)
     }
 
-    /// Creates a veth pair between the router and the host.
-    pub(super) async fn add_veth(
-        &self,
-        router: &Router,
-        node: NodeId,
-        mtu: u16,
-        inner: &str,
-        outer: &str,
-    ) -> io::Result<()> {
-        // One end without the other belongs to an earlier router.
-        delete_link(&self.handle, outer).await?;
-
-        let mtu = u32::from(mtu);
-        let peer = LinkUnspec::new_with_name(outer)
-            .mtu(mtu)
-            .setns_by_fd(self.namespace.as_raw_fd())
-            .build();
-        let message = LinkVeth::new(inner, outer)
-            .set_info_data(InfoData::Veth(InfoVeth::Peer(peer)))
-            .mtu(mtu)
-            .address(nftables::router_mac(node).to_vec())
-            .build();
-
-        router
-            .handle()
-            .link()
-            .add(message)
-            .execute()
-            .await
-            .map_err(io::Error::other)
-    }
-
-    /// Returns a container's port on a network's bridge, if it has one. Uses only data that the container cannot forge.
-    pub(super) async fn container_port(
-        &self,
-        container: &File,
-        attachment: &Attachment,
-    ) -> io::Result<Option<ContainerPort>> {
-        let bridge_name = name(attachment.network, attachment.subnet);
-        let Some(bridge) = link_index(&self.handle, &bridge_name).await? else {
-            return Ok(None);
-        };
-
-        let links: Vec<LinkMessage> = self
-            .handle
-            .link()
-            .get()
-            .execute()
-            .try_collect()
-            .await
-            .map_err(io::Error::other)?;
-        // This must follow the link dump, during which the kernel assigns namespace IDs.
-        let Some(namespace) = namespace_id(&self.handle, container).await? else {
-            return Ok(None);
-        };
-
-        let on_bridge = LinkAttribute::Controller(bridge);
-        let peer_in_container = LinkAttribute::LinkNetNsId(namespace);
-        let Some(port) = links.iter().find(|link| {
-            link.attributes.contains(&on_bridge) && link.attributes.contains(&peer_in_container)
-        }) else {
-            return Ok(None);
-        };
-
-        let index = port.header.index;
-        Ok(veth_peer(port).map(|inner| ContainerPort { index, inner }))
-    }
-
-    /// Moves an interface into the calling thread's namespace, and renames it.
-    pub(super) async fn move_to_router(&self, index: u32, name: &str) -> io::Result<()> {
-        let router = File::open("/proc/thread-self/ns/net")?;
-        let moved = LinkUnspec::new_with_index(index)
-            .name(name.to_owned())
-            .setns_by_fd(router.as_raw_fd())
-            .build();
-        self.handle
-            .link()
-            .set(moved)
-            .execute()
-            .await
-            .map_err(io::Error::other)
-    }
-
     /// Redirects the packets of this node's containers to the router, and removes unused bridge ports. If `is_resync`,
     /// all ports and rules are also set up again.
     pub(super) async fn apply(
@@ -257,7 +111,7 @@ impl HostNamespace {
         }
 
         let ports = router.ports().await?;
-        if ports.is_empty() && self.rules.is_empty() {
+        if ports.is_empty() && self.bridge_rules.is_empty() {
             return Ok(()); // there is no engine, or its containers were never in a network
         }
 
@@ -275,10 +129,10 @@ impl HostNamespace {
         set_ndp_proxies(router, proxies).await?;
 
         let rules = nftables::bridge_rules(node, plan);
-        if is_resync || rules != self.rules {
-            self.rules.clear();
+        if is_resync || rules != self.bridge_rules {
+            self.bridge_rules.clear();
             self.run_nft(rules.clone()).await?;
-            self.rules = rules;
+            self.bridge_rules = rules;
         }
         Ok(())
     }
@@ -291,7 +145,7 @@ impl HostNamespace {
         plan: &Plan,
     ) -> io::Result<()> {
         for (id, network) in &plan.networks {
-            let bridge = name(*id, network.subnet);
+            let bridge = bridge_name(*id, network.subnet);
             if link_index(&self.handle, &bridge).await?.is_some()
                 && let Err(error) = self.connect(router, node, network, &bridge).await
             {
@@ -305,21 +159,9 @@ impl HostNamespace {
     /// after the router.
     pub(super) async fn close(&self, node: NodeId) -> io::Result<()> {
         let rules = self.run_nft(nftables::delete_bridge_rules(node)).await;
-        delete_link(&self.handle, &egress_interface(node)).await?;
+        delete_link(&self.handle, &egress::host_interface(node)).await?;
         rules.map(drop)
     }
-
-    async fn run_nft(&self, rules: String) -> io::Result<String> {
-        self.runtime
-            .spawn(async move { nft(&rules).await })
-            .await
-            .map_err(io::Error::other)?
-    }
-}
-
-/// Returns the name of the host's interface to a node's router.
-pub(super) fn egress_interface(node: NodeId) -> String {
-    format!("shm{}", &kernel::digest(&node.to_string())[..12])
 }
 
 /// Returns the IPv6 addresses that the router proxies, each with the index of the port. These are the virtual addresses
@@ -423,7 +265,7 @@ mod tests {
         };
         let node = NodeId(1);
         let id = ObjectId(1);
-        let ports = BTreeMap::from([(veth_names(node, &name(id, subnet)).0, 7)]);
+        let ports = BTreeMap::from([(veth_names(node, &bridge_name(id, subnet)).0, 7)]);
         let none = BTreeSet::new();
         let moved = BTreeSet::from([address(2)]);
         let elsewhere = ["fd00:1::a00:107", "fd00:1::a00:109", "fd00:1::a00:1fe"];

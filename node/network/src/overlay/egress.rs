@@ -9,11 +9,15 @@
 
 use std::net::Ipv4Addr;
 
-pub(super) mod ipv6;
-mod uplink;
+use shoal_protocol::NodeId;
+
+use crate::kernel;
 
 /// The router's interface to the host.
 pub(super) const INTERFACE: &str = "machine";
+
+/// The router's interface to the host for IPv6.
+pub(super) const IPV6_INTERFACE: &str = "machine6";
 
 /// The firewall mark of egress packets, and the number of their routing table. Both are private to the router's
 /// namespace.
@@ -30,4 +34,9 @@ pub struct Egress {
     pub outside: Ipv4Addr,
     /// Address of the container in the network that has its default route.
     pub inside: Ipv4Addr,
+}
+
+/// Returns the name of the host's interface to a node's router.
+pub(super) fn host_interface(node: NodeId) -> String {
+    format!("shm{}", &kernel::digest(&node.to_string())[..12])
 }

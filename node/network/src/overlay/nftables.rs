@@ -116,7 +116,7 @@ impl Rules {
         if self.ipv6 == Table::default() {
             String::new()
         } else {
-            let uplink = egress::ipv6::INTERFACE;
+            let uplink = egress::IPV6_INTERFACE;
             let table = to_ipv6(&self.ipv6.render());
             format!(
                 "{table}{IPV6_CHAINS}add rule ip6 shoal postrouting oifname \"{uplink}\" masquerade\n"
@@ -130,7 +130,7 @@ fn to_ipv6(rules: &str) -> String {
     rules
         .replace("ip ", "ip6 ")
         .replace("ipv4_addr", "ipv6_addr")
-        .replace(egress::INTERFACE, egress::ipv6::INTERFACE)
+        .replace(egress::INTERFACE, egress::IPV6_INTERFACE)
 }
 
 /// Formats an address or, if `ipv6` is given, the corresponding address in that IPv6 block.

@@ -16,8 +16,8 @@ use shoal_protocol::{NodeId, Time};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 
-use super::bridge::HostNamespace;
 use super::conntrack;
+use super::host::HostNamespace;
 use super::metrics::OverlayMetrics;
 use super::router::{Block, KernelRoute, Router, blocks};
 use super::tunnel::Tunnel;

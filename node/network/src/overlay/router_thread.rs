@@ -14,9 +14,9 @@ use tokio::runtime::{self, Handle};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until};
 
-use super::bridge::HostNamespace;
 use super::dns::DnsServers;
 use super::egress::Egress;
+use super::host::HostNamespace;
 use super::links::{Incoming, LinksCell};
 use super::metrics::OverlayMetrics;
 use super::paths::{KernelPaths, SharedPaths, remove_devices};

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use rustix::thread::{UnshareFlags, unshare_unsafe};
 use shoal_control::network::overlay::{Attachment, MTU_DEFAULT, Plan, PlannedNetwork};
-use shoal_network::overlay::{Links, Outgoing, bridge};
+use shoal_network::overlay::{Links, Outgoing, bridge_name};
 use shoal_protocol::ObjectId;
 use shoal_protocol::address::Share;
 
@@ -95,7 +95,7 @@ fn in_router(node: NodeId, command: &str) -> anyhow::Result<String> {
 
 /// Creates the bridge that an engine would create for the network, and returns its name.
 fn add_bridge() -> anyhow::Result<String> {
-    let bridge = bridge::name(NETWORK, attachment(2).subnet);
+    let bridge = bridge_name(NETWORK, attachment(2).subnet);
     run(&format!("ip link add {bridge} type bridge"))?;
     Ok(bridge)
 }

@@ -14,7 +14,7 @@ use shoal_protocol::NodeId;
 use shoal_protocol::overlay_path::{PathKey, PathKind};
 
 use crate::kernel::{delete_link, os_error};
-use crate::overlay::bridge::HostNamespace;
+use crate::overlay::host::HostNamespace;
 use crate::overlay::router::{Block, Router, blocks};
 
 /// A device in the router that exchanges packets with other nodes.

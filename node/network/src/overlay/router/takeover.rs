@@ -12,7 +12,7 @@ use super::veths::link_name;
 use super::{Container, Router};
 use crate::interfaces::switch_to_router;
 use crate::kernel::{delete_link, veth_peer_by_name};
-use crate::overlay::bridge::HostNamespace;
+use crate::overlay::host::HostNamespace;
 use crate::overlay::namespace;
 
 impl Router {

@@ -9,31 +9,34 @@ use rtnetlink::packet_route::rule::RuleAction;
 use rtnetlink::{LinkBridgePort, LinkUnspec, RouteMessageBuilder};
 use shoal_protocol::NodeId;
 
-use super::{EGRESS_MARK, Egress, INTERFACE};
+use super::egress::{EGRESS_MARK, Egress, INTERFACE, host_interface};
+use super::host::HostNamespace;
+use super::router::Router;
 use crate::interfaces::disable_ipv6;
 use crate::kernel::{EEXIST, ignore_errno, link_index};
-use crate::overlay::bridge::{HostNamespace, egress_interface};
-use crate::overlay::router::Router;
+
+pub(super) mod ipv6;
 
 /// MTU of the link to the host, in bytes.
-pub(super) const MTU: u16 = 1500;
+const MTU: u16 = 1500;
 
 impl HostNamespace {
     /// Connects the router to the node's bridge, or repairs the existing connection.
-    pub(in crate::overlay) async fn connect_egress(
+    pub(super) async fn connect_egress(
         &self,
         router: &Router,
         node: NodeId,
         egress: &Egress,
     ) -> io::Result<()> {
-        let outer = egress_interface(node);
+        let outer = host_interface(node);
         let bridge = link_index(&self.handle, &egress.bridge).await?;
         let bridge = bridge
             .ok_or_else(|| io::Error::other(format!("the bridge {} is gone", egress.bridge)))?;
 
         let exists = link_index(router.handle(), INTERFACE).await?.is_some();
         if !exists || link_index(&self.handle, &outer).await?.is_none() {
-            self.add_veth(router, node, MTU, INTERFACE, &outer).await?;
+            self.add_veth(router.handle(), node, MTU, INTERFACE, &outer)
+                .await?;
         }
 
         // The interface is in the host's namespace, so its sysctls must be written from a thread there.

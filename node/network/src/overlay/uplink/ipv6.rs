@@ -10,14 +10,12 @@ use rtnetlink::{Handle, LinkUnspec, RouteMessageBuilder};
 use sha2::{Digest, Sha256};
 use shoal_protocol::NodeId;
 
-use super::uplink::MTU;
+use super::MTU;
 use crate::interfaces::enable_ipv6;
 use crate::kernel::link_index;
-use crate::overlay::bridge::HostNamespace;
+use crate::overlay::egress::IPV6_INTERFACE;
+use crate::overlay::host::HostNamespace;
 use crate::overlay::router::Router;
-
-/// The router's end of the link.
-pub(in crate::overlay) const INTERFACE: &str = "machine6";
 
 /// Returns the name of the host's end. It begins like the node's bridge, so that firewall rules for that cover it.
 pub fn ipv6_uplink_name(node: NodeId) -> String {
@@ -41,9 +39,10 @@ impl HostNamespace {
         is_resync: bool,
     ) -> io::Result<()> {
         let outer = ipv6_uplink_name(node);
-        if link_index(router.handle(), INTERFACE).await?.is_none() {
+        if link_index(router.handle(), IPV6_INTERFACE).await?.is_none() {
             tracing::debug!("connecting the router to the host by IPv6");
-            self.add_veth(router, node, MTU, INTERFACE, &outer).await?;
+            self.add_veth(router.handle(), node, MTU, IPV6_INTERFACE, &outer)
+                .await?;
         } else if !is_resync {
             return Ok(());
         }
@@ -54,11 +53,11 @@ impl HostNamespace {
             .spawn(async move { enable_ipv6(&name) })
             .await
             .map_err(io::Error::other)??;
-        enable_ipv6(INTERFACE)?;
+        enable_ipv6(IPV6_INTERFACE)?;
 
         let [host, own] = addresses(node);
         bring_up(&self.handle, &outer, host).await?;
-        let index = bring_up(router.handle(), INTERFACE, own).await?;
+        let index = bring_up(router.handle(), IPV6_INTERFACE, own).await?;
 
         let default = RouteMessageBuilder::<Ipv6Addr>::new()
             .gateway(host)

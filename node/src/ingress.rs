@@ -15,7 +15,6 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use parking_lot::{Mutex, MutexGuard, RwLock};
-use shoal_control::limits::quota::Limits;
 use shoal_control::network::flows::{FLOWS_MAX, Flows};
 use shoal_control::network::http::table::HttpTable;
 use shoal_control::network::routes::{Backend, Route, RouteTable};
@@ -23,7 +22,7 @@ use shoal_protocol::spec::{PortSettings, PublishedPort, Transport};
 use shoal_protocol::subnet::Subnet;
 use shoal_protocol::{NodeId, ServiceId, TaskId, Time};
 use shoal_proxy::Budget;
-use shoal_semaphore::FairSemaphore;
+use shoal_semaphore::{FairSemaphore, Limits};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, watch};

@@ -12,9 +12,8 @@ use std::sync::atomic::AtomicU64;
 
 use axum::Router;
 use axum::extract::DefaultBodyLimit;
-use shoal_control::limits::quota::Limits;
 use shoal_protocol::NodeId;
-use shoal_semaphore::FairSemaphore;
+use shoal_semaphore::{FairSemaphore, Limits};
 
 use self::server::caller::QuotaKey;
 

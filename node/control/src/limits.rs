@@ -1,5 +1,4 @@
-//! Limits on retries, rates and shared resources.
+//! Limits on retries and rates.
 
 pub mod backoff;
-pub mod quota;
 pub mod token_bucket;

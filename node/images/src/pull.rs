@@ -15,11 +15,10 @@ use futures::FutureExt;
 use futures::future::{BoxFuture, Shared, WeakShared};
 use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
-use shoal_control::limits::quota::Limits;
 use shoal_protocol::NodeId;
 use shoal_protocol::image::{Reference, is_digest};
 use shoal_protocol::registry_auth::RegistryAuth;
-use shoal_semaphore::FairSemaphore;
+use shoal_semaphore::{FairSemaphore, Limits};
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 

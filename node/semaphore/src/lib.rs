@@ -6,8 +6,10 @@ use std::fmt;
 use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
-use shoal_control::limits::quota::{Limits, Quota, Source};
+use shoal_quota::Quota;
 use tokio::sync::oneshot;
+
+pub use shoal_quota::{Limits, Source};
 
 /// A semaphore with a limit for each source. Clones share the permits.
 pub struct FairSemaphore<S: Source>(Arc<Mutex<State<S>>>);

@@ -9,9 +9,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
-use shoal_control::limits::quota::Limits;
 use shoal_control::network::connections::{ConnectionId, ConnectionTable, Full, client_key};
 use shoal_protocol::{NodeId, Time};
+use shoal_semaphore::Limits;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, timeout_at};
 

@@ -17,11 +17,10 @@ use libp2p::swarm::{
     ToSwarm, dummy,
 };
 use libp2p::{Multiaddr, PeerId};
-use shoal_control::limits::quota::Limits;
 use shoal_control::limits::token_bucket::TokenBucket;
 use shoal_control::network::connections::client_key;
 use shoal_protocol::Time;
-use shoal_semaphore::{FairSemaphore, Permit};
+use shoal_semaphore::{FairSemaphore, Limits, Permit};
 
 use super::multiaddr::socket_address;
 

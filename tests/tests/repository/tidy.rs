@@ -159,6 +159,7 @@ fn holds(line: &str, text: &str) -> bool {
 fn decisions_are_pure() {
     let decides = |source: &Source| {
         source.is_below("node/balancer/src")
+            || source.is_below("node/quota/src")
             || source.is_below("node/control/src")
             || source.is_below("protocol/release/src")
             || source.is_below("cli/compose/src")

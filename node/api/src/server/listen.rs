@@ -10,9 +10,8 @@ use std::{fs, io};
 
 use axum::Router;
 use axum::serve::Listener;
-use shoal_control::limits::quota::Limits;
 use shoal_protocol::endpoint::{Endpoint, TcpEndpoint};
-use shoal_semaphore::FairSemaphore;
+use shoal_semaphore::{FairSemaphore, Limits};
 use tokio::net::unix::SocketAddr;
 use tokio::net::{UnixListener, UnixStream};
 

@@ -9,11 +9,11 @@ use axum::{Extension, Json};
 use futures::{StreamExt, TryStreamExt, stream};
 use serde::Deserialize;
 use serde_json::Value;
-use shoal_control::limits::quota::Limits;
 use shoal_protocol::image::{Reference, is_built};
 use shoal_protocol::spec::ContainerSpec;
 use shoal_protocol::spec::validate::read_template;
 use shoal_protocol::{NodeId, ServiceId};
+use shoal_semaphore::Limits;
 
 use crate::server::caller::FromPeer;
 use crate::server::fan_out::{CONCURRENT_NODES_MAX, query_node};

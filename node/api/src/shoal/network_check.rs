@@ -4,8 +4,8 @@ use axum::extract::{Query, Request, State};
 use axum::{Extension, Json};
 use futures::{StreamExt, stream};
 use serde::Deserialize;
-use shoal_control::limits::quota::Limits;
 use shoal_protocol::docker_api::{NodeReachability, TaskReachability};
+use shoal_semaphore::Limits;
 
 use crate::server::caller::{Caller, FromPeer};
 use crate::server::fan_out::{CONCURRENT_NODES_MAX, hostname, query_node, target_nodes};

@@ -10,7 +10,7 @@ use axum::routing::{any, get, head, post};
 use axum::{Json, Router};
 use http_body_util::StreamBody;
 use hyper::body::Frame;
-use shoal_control::limits::quota::Limits;
+use shoal_semaphore::Limits;
 use tokio::io::{AsyncWriteExt, duplex};
 use tokio::net::UnixListener;
 use tokio::sync::watch;

@@ -6,7 +6,7 @@ use axum::Router;
 use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
 use shoal_containers::log_capture::LogCapture;
-use shoal_control::limits::quota::Limits;
+use shoal_semaphore::Limits;
 
 use super::*;
 use crate::REQUEST_LIMITS;

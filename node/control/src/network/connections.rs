@@ -11,8 +11,7 @@ use std::time::Duration;
 
 pub use shoal_balancer::client_key;
 use shoal_protocol::Time;
-
-use crate::limits::quota::{Limits, Quota};
+use shoal_quota::{Limits, Quota};
 
 /// A client exceeds its share if it has more than 1/8 of all connections.
 pub(crate) const CLIENT_SHARE: usize = 8;

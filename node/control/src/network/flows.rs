@@ -10,8 +10,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use shoal_protocol::{TaskId, Time};
+use shoal_quota::{Limits, Quota};
 
-use crate::limits::quota::{Limits, Quota};
 use crate::network::connections::{CLIENT_SHARE, client_key};
 use crate::network::load_balancer::Balancer;
 use crate::network::routes::Route;

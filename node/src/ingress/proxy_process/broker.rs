@@ -10,10 +10,9 @@ use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream as StdUnixStream;
 use std::sync::Arc;
 
-use shoal_control::limits::quota::Limits;
 use shoal_protocol::{NodeId, TaskId};
 use shoal_proxy::Endpoint;
-use shoal_semaphore::{FairSemaphore, Permit};
+use shoal_semaphore::{FairSemaphore, Limits, Permit};
 use tokio::io::copy_bidirectional_with_sizes;
 use tokio::net::UnixStream;
 use tokio_util::task::AbortOnDropHandle;

@@ -9,9 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use libp2p::StreamProtocol;
-use shoal_control::limits::quota::Limits;
 use shoal_protocol::{Level, NodeId};
-use shoal_semaphore::Permit;
+use shoal_semaphore::{Limits, Permit};
 use tokio::io::{AsyncRead, AsyncWrite, BufReader};
 use tokio::time::timeout;
 

@@ -11,10 +11,9 @@ use axum::response::Response;
 use axum::routing::get_service;
 use axum::serve::Listener;
 use rustix::net::sockopt;
-use shoal_control::limits::quota::Limits;
 use shoal_control::network::connections::client_key;
 use shoal_protocol::endpoint::TcpEndpoint;
-use shoal_semaphore::{FairSemaphore, Permit};
+use shoal_semaphore::{FairSemaphore, Limits, Permit};
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
@@ -305,8 +304,8 @@ impl ClientConnection for TcpConnection {
 
 #[cfg(test)]
 mod tests {
-    use shoal_control::limits::quota::Source;
     use shoal_protocol::NodeId;
+    use shoal_semaphore::Source;
 
     use super::*;
 

@@ -3,6 +3,8 @@
 //! Callers choose what a source is: a local user, an address, another node, an image registry. They also have to
 //! release what they acquire; shells do that with the permits of `shoal-semaphore`.
 
+#![warn(missing_docs)]
+
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
@@ -16,7 +18,7 @@ pub trait Source: Ord + Clone {
     }
 }
 
-/// An address stands for its [`crate::network::connections::client_key`].
+/// A client. Callers pass one address for a whole IPv6 /64 network.
 impl Source for IpAddr {}
 /// A published port.
 impl Source for u16 {}

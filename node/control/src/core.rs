@@ -12,6 +12,7 @@
 //! | `catalog`, `keys` | users' writes and key rotation, under the catalog lease |
 //! | `shard` | scheduling of services, under a shard lease |
 //! | `node` | this node's status, tasks and traffic |
+//! | `preview` | dry runs of writes and their placement |
 //! | `bootstrap`, `recovery` | the first state of a new or recovered cluster |
 //!
 //! `Control` passes an event to the part that handles it, then propagates the effects in rounds until nothing changes.
@@ -27,8 +28,8 @@ use shoal_protocol::value::Value;
 use shoal_protocol::{Key, NodeId, Now, Time};
 
 use crate::lease;
-use crate::membership::clock_skew::ClockSkew;
 use crate::membership::view::{self, Health};
+use crate::state::clock_skew::ClockSkew;
 use crate::state::stale_state::disk_rollback::RollbackDetector;
 use crate::state::stale_state::disk_trust::DiskTrust;
 use crate::state::stale_state::stray_lineages::StrayLineages;
@@ -58,6 +59,7 @@ pub mod bootstrap;
 pub mod catalog;
 pub mod event;
 pub mod keys;
+pub mod preview;
 pub mod recovery;
 pub mod secret_access;
 pub mod volumes;

@@ -4,12 +4,12 @@
 
 pub mod bootstrap;
 pub mod certificates;
-pub(crate) mod clock_skew;
 pub mod dialer;
 pub mod discovery;
 pub mod drain;
 pub mod fitness;
 pub mod links;
+pub(crate) mod partition;
 pub mod renewal;
 pub mod topology;
 pub mod view;

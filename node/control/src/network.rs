@@ -6,6 +6,7 @@ pub mod allocator;
 pub mod connections;
 pub(crate) mod endpoints;
 pub mod flows;
+pub(crate) mod guard;
 pub mod http;
 pub mod load_balancer;
 pub mod overlay;

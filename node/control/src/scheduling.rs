@@ -3,13 +3,10 @@
 //! Start at [`orchestrator`], which decides the fate of each task. [`provisional`] acts while no lease can be held.
 
 pub mod forecast;
-pub(crate) mod guard;
 pub mod orchestrator;
-pub mod preview;
 pub mod provisional;
 pub(crate) mod rebalance;
 pub mod releases;
 pub mod schedule;
-pub mod scheduler;
 pub(crate) mod service_state;
 pub mod updater;

@@ -3,5 +3,6 @@
 //! Start at [`store`].
 
 pub mod catalog;
+pub(crate) mod clock_skew;
 pub(crate) mod stale_state;
 pub mod store;

@@ -26,13 +26,13 @@ use shoal_containers::driver::{
 };
 use shoal_containers::embedded::LazyStorage;
 use shoal_containers::log_archive::LogArchive;
+use shoal_control::core::preview;
 use shoal_control::core::volumes::with_facts;
 use shoal_control::core::{Control, Event};
 use shoal_control::membership::renewal::Validity;
 use shoal_control::network::http;
 use shoal_control::network::overlay::paths;
 use shoal_control::scheduling::forecast::Scene;
-use shoal_control::scheduling::preview;
 use shoal_control::scheduling::releases;
 use shoal_control::status::findings::Findings;
 use shoal_control::storage::data;

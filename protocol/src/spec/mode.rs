@@ -89,6 +89,11 @@ impl ModeKind {
             Self::ReplicatedJob { .. } | Self::GlobalJob => true,
         }
     }
+
+    /// Returns true for a job that was scaled to 0.
+    pub fn is_suspended(self) -> bool {
+        matches!(self, Self::ReplicatedJob { completions: 0, .. })
+    }
 }
 
 impl Mode {

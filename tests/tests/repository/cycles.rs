@@ -15,6 +15,22 @@ use regex::Regex;
 /// A module as the names from the root of its package.
 type Module = Vec<String>;
 
+/// Modules whose children have an order, as the package, the module and the children. Each child, with all that is below it,
+/// may use only those before it.
+const ORDERS: [(&str, &[&str], &str); 2] = [
+    (
+        "node/control/src",
+        &[],
+        "faults limits state status membership lease scheduler storage network task scheduling core",
+    ),
+    (
+        "node/network/src",
+        &["overlay"],
+        "metrics namespace dump tun links plan_merge reachability listeners dns tunnel egress nftables conntrack \
+         bridge_name host router uplink bridge paths router_thread",
+    ),
+];
+
 /// Returns the source folder of each workspace member that is part of the product.
 fn packages(root: &Path) -> Vec<String> {
     let manifest = fs::read_to_string(root.join("Cargo.toml")).unwrap();
@@ -243,6 +259,66 @@ fn cycles(arrows: &Arrows<'_>) -> BTreeSet<String> {
         }
     }
     cycles
+}
+
+/// Returns the imports that go against the order of a module's children, and the children that it lacks.
+fn against_order(
+    modules: &BTreeMap<Module, String>,
+    parent: &[&str],
+    order: &str,
+) -> BTreeSet<String> {
+    let parent: Module = parent.iter().copied().map(str::to_owned).collect();
+    let child_of = |module: &Module| module.strip_prefix(parent.as_slice())?.first().cloned();
+    let position = |child: &str| order.split_whitespace().position(|name| name == child);
+
+    let mut found = BTreeSet::new();
+    for (module, used) in arrows(modules) {
+        let Some(child) = child_of(module) else {
+            continue;
+        };
+        if position(&child).is_none() {
+            found.insert(format!("{child} has no place"));
+            continue;
+        }
+
+        for other in used.into_iter().filter_map(child_of) {
+            if position(&other) > position(&child) {
+                found.insert(format!("{} uses {other}", module.join("::")));
+            }
+        }
+    }
+    found
+}
+
+#[test]
+fn folders_use_only_those_before_them() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
+    for (package, parent, order) in ORDERS {
+        let found = against_order(&modules(&root.join(package)), parent, order);
+        assert!(found.is_empty(), "{package}: {found:#?}");
+    }
+}
+
+#[test]
+fn an_import_against_the_order_is_found() {
+    let mut modules = BTreeMap::new();
+    for (name, text) in [
+        ("state", ""),
+        ("state::store", "use crate::core::event::Event;"),
+        ("core", "use crate::state::store::Store;"),
+        ("core::event", ""),
+        ("new", ""),
+    ] {
+        modules.insert(
+            name.split("::").map(str::to_owned).collect(),
+            text.to_owned(),
+        );
+    }
+
+    let found: Vec<String> = against_order(&modules, &[], "state core")
+        .into_iter()
+        .collect();
+    assert_eq!(found, ["new has no place", "state::store uses core"]);
 }
 
 #[test]

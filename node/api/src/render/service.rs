@@ -1,6 +1,5 @@
 //! Services in the format of Docker's API.
 
-use shoal_control::scheduling::schedule::is_suspended;
 use shoal_protocol::WallTime;
 use shoal_protocol::docker_api::{
     Endpoint, JobStatus, Restarts, ScheduleStatus, Service, ServiceStatus, UpdateStatus, Version,
@@ -109,7 +108,7 @@ fn job_status(ServiceView { object, spec, .. }: &ServiceView) -> JobStatus {
 }
 
 fn schedule_status(runs: &Runs, spec: &ServiceSpec) -> ScheduleStatus {
-    let next_run = if is_suspended(spec.mode.kind()) {
+    let next_run = if spec.mode.kind().is_suspended() {
         None
     } else {
         runs.next

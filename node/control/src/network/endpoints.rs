@@ -8,7 +8,7 @@ use shoal_protocol::value::{SlotTask, TaskReport, Verdict};
 use shoal_protocol::{NodeId, ServiceId, TaskState};
 
 use crate::membership::view::Health;
-use crate::scheduling::guard::{self, Verdicts};
+use crate::network::guard::{self, Verdicts};
 use crate::state::store::Store;
 
 /// A task that should run and whose container is up and not unhealthy, on a node that is not down.

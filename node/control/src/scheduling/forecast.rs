@@ -15,11 +15,12 @@ use shoal_protocol::value::{Slot, SlotTask};
 use shoal_protocol::{Level, NodeId, Now, ServiceId, TaskId, TaskState};
 
 use crate::membership::fitness;
+use crate::membership::partition::is_at_least_half;
 use crate::membership::topology::{FALLBACK_MESH_MAX, Topology};
+use crate::scheduler::{self, Cluster, Request};
 use crate::scheduling::orchestrator::{Observations, Stored};
 use crate::scheduling::provisional::eligibility::{Excluded, Original};
-use crate::scheduling::provisional::placement::{self, Survivors};
-use crate::scheduling::scheduler::{self, Cluster, Request};
+use crate::scheduling::provisional::placement::Survivors;
 use crate::state::store::Store;
 use crate::storage::data;
 use crate::storage::volumes::{Facts, Liveness, fence, promotion};
@@ -455,7 +456,7 @@ impl<'a> Loss<'a> {
         // Members are counted before the loss: without a quorum, the lost node is never declared failed.
         let nodes = self.scene.cluster.nodes.values();
         let members = nodes.filter(|node| !node.failed).count();
-        let is_minority = !placement::is_enough(self.survivors.len(), members);
+        let is_minority = !is_at_least_half(self.survivors.len(), members);
         if is_minority && (is_served || original.is_singleton()) {
             return Some(without_quorum(
                 "less than half of the nodes stay connected",

@@ -31,8 +31,8 @@ use shoal_protocol::write::release::Hold;
 use shoal_protocol::{NodeId, Now, ServiceId, TaskId, TaskState, Time, WallTime};
 
 use crate::network::allocator;
-use crate::scheduling::guard::Verdicts;
-use crate::scheduling::scheduler::{Cluster, Node, Request};
+use crate::network::guard::Verdicts;
+use crate::scheduler::{Cluster, Node, Request};
 
 mod fate;
 mod invariants;

@@ -13,8 +13,8 @@ use shoal_protocol::write::Write;
 use shoal_protocol::{NodeId, ServiceId, TaskState, Time};
 
 use self::stability::Stability;
+use crate::scheduler::Cluster;
 use crate::scheduling::orchestrator::{effective, is_lost, occupies};
-use crate::scheduling::scheduler::Cluster;
 use crate::state::store::Store;
 use crate::status::findings::one_line;
 

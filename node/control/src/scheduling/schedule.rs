@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
+use shoal_protocol::spec::ServiceSpec;
 use shoal_protocol::spec::schedule::{SCHEDULE, Schedule, TIMEOUT, Trigger, trigger_of};
-use shoal_protocol::spec::{ModeKind, ServiceSpec};
 use shoal_protocol::units::go_duration;
 use shoal_protocol::value::{Rewind, Run, RunFailure, Runs};
 use shoal_protocol::{NodeId, ServiceId, TaskId, WallTime};
@@ -52,17 +52,12 @@ pub fn advance(
     if let Some(now) = now
         && is_due(stored, now)
         && let Some(time) = take_due_time(&mut runs, &schedule, now)
-        && !is_suspended(spec.mode.kind())
+        && !spec.mode.kind().is_suspended()
     {
         start(&mut runs, Run::new(index, time), &schedule, now);
     }
 
     (runs != *stored).then_some(runs)
-}
-
-/// Returns true for a job that was scaled to 0.
-pub fn is_suspended(mode: ModeKind) -> bool {
-    matches!(mode, ModeKind::ReplicatedJob { completions: 0, .. })
 }
 
 /// Returns whether the schedule needs a step: it is new, the clock has jumped far back, or its next time has come.

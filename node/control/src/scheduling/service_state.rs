@@ -10,10 +10,10 @@ use shoal_protocol::spec::ServiceSpec;
 use shoal_protocol::value::SlotTask;
 use shoal_protocol::{NodeId, ServiceId, TaskId, TaskState};
 
-use super::guard::{self, Traits};
 use super::orchestrator::{Desired, effective};
 use crate::membership::view::Health;
 use crate::network::endpoints::{self, Readiness};
+use crate::network::guard::{self, Traits};
 use crate::state::store::Store;
 
 /// One node's view of the cluster.

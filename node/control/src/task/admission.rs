@@ -10,7 +10,7 @@ use shoal_protocol::TaskId;
 use shoal_protocol::spec::{GenericResources, PortConfig, PublishedPort, Reservations};
 use shoal_protocol::value::NodeStatus;
 
-use crate::scheduling::scheduler::{GenericUsage, conflict, difference};
+use crate::scheduler::{GenericUsage, conflict, difference};
 
 /// Upper bound on the time for which a task waits for others to stop, or for its service's record. After that it is
 /// rejected, so that another node can run it.

@@ -3,7 +3,7 @@
 
 use std::time::Instant;
 
-use shoal_control::scheduling::scheduler::{Cluster, Node, Request, assign, place, place_many};
+use shoal_control::scheduler::{Cluster, Node, Request, assign, place, place_many};
 use shoal_protocol::spec::{Preference, Spread, TaskTemplate};
 use shoal_protocol::{NodeId, ServiceId};
 

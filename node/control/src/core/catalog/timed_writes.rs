@@ -10,8 +10,8 @@ use shoal_protocol::{Level, NodeId, ServiceId, Time, WallTime};
 
 use super::requests::Requests;
 use crate::membership::view::Health;
+use crate::scheduler::Cluster;
 use crate::scheduling::rebalance::Rebalancer;
-use crate::scheduling::scheduler::Cluster;
 use crate::scheduling::{releases, schedule};
 use crate::state::store::Store;
 

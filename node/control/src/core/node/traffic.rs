@@ -12,12 +12,12 @@ use super::tasks::Tasks;
 use crate::core::event::Action;
 use crate::core::membership::nodes::Nodes;
 use crate::membership::view::RESTART_MAX;
+use crate::network::guard;
 use crate::network::http::isolation::Isolation;
 use crate::network::http::table::{HttpTable, http_table};
 use crate::network::overlay;
 use crate::network::overlay::paths::PathPlan;
 use crate::network::routes::{self, RouteTable};
-use crate::scheduling::guard;
 use crate::state::store::Store;
 
 /// Time for which a node that was just started has no plan at all while it lacks the task reports of other nodes.

@@ -19,13 +19,13 @@ use crate::core::outbox::Outbox;
 use crate::core::replication::replica::Replica;
 use crate::core::telemetry::Notice;
 use crate::core::throttle::Throttle;
-use crate::membership::clock_skew::ClockSkew;
 use crate::membership::fitness;
 use crate::membership::view::Health;
+use crate::scheduler::{Cluster, Node, is_stateful};
 use crate::scheduling::orchestrator::{self, Plan, Stopped, Stored};
 use crate::scheduling::provisional::adoption;
-use crate::scheduling::scheduler::{Cluster, Node, is_stateful};
 use crate::scheduling::updater;
+use crate::state::clock_skew::ClockSkew;
 use crate::state::store::Store;
 
 /// Interval at which a rollback is requested until it takes effect.

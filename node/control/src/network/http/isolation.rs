@@ -6,8 +6,8 @@ use shoal_protocol::spec::ServiceSpec;
 use shoal_protocol::spec::data_class::DataClass;
 use shoal_protocol::{NodeId, ServiceId};
 
+use crate::membership::partition::is_at_least_half;
 use crate::membership::view::Health;
-use crate::scheduling::provisional::placement;
 use crate::state::store::Store;
 
 /// How much of its cluster a node reaches.
@@ -31,7 +31,7 @@ impl Isolation {
 
         let members = store.listed().filter(|node| !health(*node).is_gone());
         let reached = store.listed().filter(|node| !is_lost(health(*node)));
-        if placement::is_enough(reached.count(), members.count()) {
+        if is_at_least_half(reached.count(), members.count()) {
             Self::Half
         } else {
             Self::Minority

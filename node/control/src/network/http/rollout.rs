@@ -11,7 +11,7 @@ use shoal_protocol::{NodeId, ServiceId, TaskId};
 use super::declared::{ingress_nodes, routes_of};
 use crate::membership::view::Health;
 use crate::network::endpoints::Endpoint;
-use crate::scheduling::guard;
+use crate::network::guard;
 use crate::state::store::Store;
 
 /// Describes the reachable `endpoints` of a service for the proxy of node `me`. Empty if no update is in progress.

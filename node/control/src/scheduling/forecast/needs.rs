@@ -13,7 +13,7 @@ use shoal_protocol::{NodeId, ServiceId};
 
 use super::Scene;
 use super::fate::Fate;
-use crate::scheduling::scheduler::{Filter, Node, Refusals, Request};
+use crate::scheduler::{Filter, Node, Refusals, Request};
 use crate::storage::images;
 
 /// What a node has on its disk.

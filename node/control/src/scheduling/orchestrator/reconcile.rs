@@ -16,7 +16,7 @@ use super::slot::should_run;
 use super::{
     Desired, Input, Observations, Plan, Stopped, invariants, report_of, reported_state, slot,
 };
-use crate::scheduling::scheduler::{Cluster, Node, Placer, Request};
+use crate::scheduler::{Cluster, Node, Placer, Request};
 
 mod apply;
 mod colocation;

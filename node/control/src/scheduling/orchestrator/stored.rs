@@ -8,8 +8,8 @@ use shoal_protocol::value::Slot;
 use shoal_protocol::{Level, Now, ServiceId, TaskId};
 
 use super::{Desired, Input, Observations, Plan, VolumeSharers, reconcile};
-use crate::scheduling::guard;
-use crate::scheduling::scheduler::Cluster;
+use crate::network::guard;
+use crate::scheduler::Cluster;
 use crate::state::store::Store;
 
 /// A service in the replicated state.

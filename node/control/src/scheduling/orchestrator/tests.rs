@@ -10,7 +10,7 @@ use shoal_protocol::spec::{Availability, Reservations};
 use shoal_protocol::value::{UpdateState, Value};
 
 use super::*;
-use crate::scheduling::scheduler::{Node, Usage};
+use crate::scheduler::{Node, Usage};
 
 mod data_policy;
 mod fates;

@@ -5,7 +5,7 @@ use shoal_protocol::value::{Slot, SlotTask, TaskReport};
 use shoal_protocol::{NodeId, ServiceId, TaskId, TaskState};
 
 use super::{occupies, slot};
-use crate::scheduling::scheduler::{Cluster, TaskResources};
+use crate::scheduler::{Cluster, TaskResources};
 
 /// Counts the tasks of a slot on their nodes. A held-back task takes over the resources of its predecessor on the same
 /// node, so only the larger of the two counts.

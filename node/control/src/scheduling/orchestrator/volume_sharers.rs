@@ -10,7 +10,7 @@ use shoal_protocol::spec::data_class::DataClass;
 use shoal_protocol::spec::{OnNodeLoss, ServiceSpec};
 use shoal_protocol::{NodeId, ServiceId};
 
-use crate::scheduling::scheduler::Cluster;
+use crate::scheduler::Cluster;
 use crate::state::store::Store;
 use crate::storage::volumes::placement::Pin;
 

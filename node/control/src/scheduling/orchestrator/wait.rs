@@ -4,7 +4,7 @@ use std::fmt;
 
 use shoal_protocol::WallTime;
 
-use crate::scheduling::scheduler::Refusals;
+use crate::scheduler::Refusals;
 
 /// Why a task waits for a node. Each `node` is a host name.
 #[derive(Debug, thiserror::Error)]

@@ -13,7 +13,7 @@ use shoal_protocol::{TaskId, TaskState};
 use super::eligibility::Original;
 use super::{RESTART_AFTER, Situation};
 use crate::membership::view::Health;
-use crate::scheduling::scheduler::{Node, Request};
+use crate::scheduler::{Node, Request};
 use crate::state::store::{ProvisionalEntry, ProvisionalSlots};
 
 /// Time after the return of the quorum, or after this daemon's start, during which it still accepts tasks that it had

@@ -5,9 +5,9 @@ use shoal_protocol::record::SlotName;
 use shoal_protocol::value::{SLOT_TASKS_MAX, Slot, SlotTask};
 use shoal_protocol::{ServiceId, TaskState};
 
+use crate::scheduler::Cluster;
 use crate::scheduling::orchestrator::Reason;
 use crate::scheduling::orchestrator::slot::{current_positions, forget_unplaced, stop};
-use crate::scheduling::scheduler::Cluster;
 use crate::state::store::{ProvisionalEntry, Store};
 
 /// Returns the new contents of those slots of a service that adopt a provisional task.

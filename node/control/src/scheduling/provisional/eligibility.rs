@@ -11,8 +11,8 @@ use shoal_protocol::value::{Slot, SlotTask};
 use shoal_protocol::{NodeId, ServiceId, TaskId};
 
 use crate::network::http::declared::routes_of;
+use crate::scheduler::Node;
 use crate::scheduling::orchestrator::task_context;
-use crate::scheduling::scheduler::Node;
 use crate::state::store::Store;
 use crate::storage::data::class;
 

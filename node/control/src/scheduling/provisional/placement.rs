@@ -7,14 +7,8 @@ use shoal_protocol::address::Share;
 use shoal_protocol::{NodeId, ObjectId};
 
 use super::eligibility::Original;
-use crate::scheduling::scheduler::{self, Cluster, Placed, Refusals, Request};
+use crate::scheduler::{self, Cluster, Placed, Refusals, Request};
 use crate::state::store::Store;
-
-/// Returns whether a group of nodes is large enough to run all tasks of the other members. A node that is cut off with
-/// a few others does not take on the work of the whole cluster. `members` are those that the last quorum saw alive.
-pub fn is_enough(survivors: usize, members: usize) -> bool {
-    survivors * 2 >= members
-}
 
 /// The survivors, and their remaining capacity.
 #[derive(Debug)]

@@ -13,12 +13,13 @@ use shoal_protocol::value::{
 use shoal_protocol::{NodeId, ServiceId, TaskId, TaskState, Time};
 
 use super::eligibility::Original;
-use super::placement::{self, Survivors};
+use super::placement::Survivors;
 use super::{COVER_AFTER, Situation};
 use crate::membership::fitness;
+use crate::membership::partition::is_at_least_half;
 use crate::membership::view::Health;
+use crate::scheduler::Cluster;
 use crate::scheduling::orchestrator::restart_policy::{self, Attempts};
-use crate::scheduling::scheduler::Cluster;
 
 /// Time that the chosen node has to start a task before the next best one does. The chosen node may have another view
 /// of the cluster.
@@ -360,7 +361,7 @@ impl Group {
             }
         }
 
-        let is_minority = !placement::is_enough(nodes.len(), members);
+        let is_minority = !is_at_least_half(nodes.len(), members);
         Self { nodes, is_minority }
     }
 

@@ -18,7 +18,7 @@ use shoal_protocol::spec::{
 use shoal_protocol::value::{ServiceObject, SlotTask, TaskMove, UpdateState};
 use shoal_protocol::{NodeId, ServiceId, TaskState};
 
-use crate::scheduling::scheduler::{self, Cluster, Request, TaskResources};
+use crate::scheduler::{self, Cluster, Request, TaskResources};
 use crate::state::store::Store;
 use crate::storage::data::class;
 
@@ -258,7 +258,7 @@ mod tests {
     use shoal_protocol::spec::validate::read_template;
 
     use super::*;
-    use crate::scheduling::scheduler::Node;
+    use crate::scheduler::Node;
 
     #[test]
     fn tasks_move_only_where_the_scheduler_would_place_them() {

@@ -10,7 +10,7 @@ use shoal_protocol::value::{Rebalance, RebalanceState, TaskMove};
 use shoal_protocol::{NodeId, ServiceId};
 
 use super::moves;
-use crate::scheduling::scheduler::Cluster;
+use crate::scheduler::Cluster;
 use crate::state::store::Store;
 use crate::status::findings::Findings;
 

@@ -7,7 +7,7 @@ use shoal_protocol::spec::Availability;
 use shoal_protocol::{NodeId, Time};
 
 use crate::limits::backoff;
-use crate::scheduling::scheduler::Cluster;
+use crate::scheduler::Cluster;
 
 /// Time for which a node has to be healthy. It doubles with each outage after the first, up to [`WAIT_MAX`].
 const WAIT_MIN: Duration = Duration::from_secs(5 * 60);

@@ -14,7 +14,6 @@ use shoal_protocol::write::Write;
 use shoal_protocol::{Level, NodeId, ServiceId, Time};
 use tracing::info;
 
-use super::is_suspended;
 use crate::limits::backoff;
 use crate::membership::fitness;
 use crate::membership::view::Health;
@@ -65,7 +64,7 @@ impl Trigger {
             .services()
             .filter(|(_, _, spec)| {
                 trigger_of(spec) == Some(schedule::Trigger::IngressNodes)
-                    && !is_suspended(spec.mode.kind())
+                    && !spec.mode.kind().is_suspended()
             })
             .filter_map(|(id, job, _)| Some((id, job, job.runs.as_ref()?)))
             .collect();

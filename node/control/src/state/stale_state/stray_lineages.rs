@@ -26,7 +26,7 @@ use shoal_protocol::value::{NodeStatus, STRAYS_MAX, Value};
 use shoal_protocol::{Key, NodeId, Now, Time, WallTime};
 
 use super::quorum_continuity::QuorumContinuity;
-use crate::membership::clock_skew::ClockSkew;
+use crate::state::clock_skew::ClockSkew;
 use crate::state::store::Store;
 
 /// Time after which a new lineage is requested again, if the shells failed to begin it.

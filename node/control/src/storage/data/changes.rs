@@ -19,7 +19,7 @@ use super::{
     FIRST_SLOT, Held, Service, context, covering_mount, holders, image_volumes, mount_at,
     of_service, unnamed_volumes, writers,
 };
-use crate::scheduling::scheduler::{Node, Request};
+use crate::scheduler::{Node, Request};
 use crate::state::store::Store;
 
 /// Returns the data of `before` that the tasks of `after` would not see. Both are the same service, possibly renamed.

@@ -14,10 +14,10 @@ use shoal_protocol::{ClusterId, Key, Level, Now, Stamp, TaskId, TaskState, Time,
 use super::usage::Usage;
 use super::*;
 use crate::core::catalog::write_rules::{WriteVersion, plan_write};
+use crate::core::preview::data_warnings;
 use crate::membership::topology::Topology;
+use crate::scheduler::{Cluster, Node};
 use crate::scheduling::forecast::Scene;
-use crate::scheduling::preview::data_warnings;
-use crate::scheduling::scheduler::{Cluster, Node};
 use crate::task::lifecycle::Lifecycle;
 
 const DB: ServiceId = ServiceId(7 << 120);

@@ -11,12 +11,11 @@ use shoal_protocol::spec::data::{DataMount, Storage, replaced};
 use shoal_protocol::spec::data_class::{DataClass, Event, Observed, Outcome};
 use shoal_protocol::spec::node_loss::{ON_NODE_LOSS, WAIT};
 use shoal_protocol::spec::volume_sharing::{SHARED, VOLUMES};
-use shoal_protocol::spec::{ServiceSpec, UpdateOrder};
+use shoal_protocol::spec::{ServiceSpec, UpdateOrder, validate};
 
 use super::{Service, image_volumes, keeps_data};
-use crate::scheduling::scheduler::{Node, Request};
+use crate::scheduler::{Node, Request};
 use crate::state::store::Store;
-use crate::task::plan;
 
 /// Returns true if a service's labels declare that its host paths are on storage that several nodes mount.
 pub fn has_shared_storage(labels: &BTreeMap<String, String>) -> bool {
@@ -199,7 +198,7 @@ fn writes_now(store: &Store, (id, spec): Service<'_>, mount: &DataMount) -> bool
         let report = task.node.and_then(|node| store.report(node, task.id));
         let is_writing =
             report.is_some_and(|report| report.state == TaskState::Running && report.keeps_data);
-        match store.template(id, task).map(plan::read) {
+        match store.template(id, task).map(validate::read_template) {
             Some(Ok(template)) if is_writing => {
                 let mut mounts = template.container_spec.data_mounts();
                 mounts.any(|own| own.overlaps(mount))

@@ -12,7 +12,7 @@ use shoal_protocol::{Level, NodeId, ServiceId, TaskId};
 
 use super::{digest_of, pins};
 use crate::membership::view::Health;
-use crate::scheduling::scheduler::{Node, Request};
+use crate::scheduler::{Node, Request};
 use crate::state::store::Store;
 
 /// Minimum number of nodes that have the image of each service.

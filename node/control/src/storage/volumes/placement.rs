@@ -14,7 +14,7 @@ use super::{
     Facts, Liveness, copy_on, generation_on, holders, inherited_record, is_being_promoted,
     move_destination,
 };
-use crate::scheduling::scheduler::Cluster;
+use crate::scheduler::Cluster;
 use crate::state::store::Store;
 
 /// Where the tasks of one service may run.

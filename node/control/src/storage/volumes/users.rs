@@ -9,7 +9,7 @@ use shoal_protocol::volume::VolumeRecord;
 use shoal_protocol::{Level, NodeId};
 
 use super::EARLIER_CLUSTER;
-use crate::scheduling::scheduler::{Cluster, Node, Request};
+use crate::scheduler::{Cluster, Node, Request};
 use crate::state::store::Store;
 use crate::storage::data;
 

@@ -12,7 +12,6 @@ use shoal_protocol::write::WriteError;
 use shoal_protocol::{Key, Level, NodeId, ServiceId, WallTime};
 
 use super::{PlannedWrite, WriteVersion, missing_object};
-use crate::scheduling::schedule::is_suspended;
 use crate::state::store::Store;
 
 /// Number of upcoming run times that the response to a write lists.
@@ -105,7 +104,7 @@ fn current_runs(id: ServiceId, store: &Store) -> Runs {
 /// Returns the notice that tells the user when a job runs next.
 fn announcement(spec: &ServiceSpec, schedule: &Schedule, now: WallTime) -> String {
     let name = &spec.name;
-    if is_suspended(spec.mode.kind()) {
+    if spec.mode.kind().is_suspended() {
         return format!("{name} does not run while it is scaled to 0");
     }
     match trigger_of(spec) {
@@ -161,7 +160,7 @@ pub(super) fn run_now(
         Some(runs) if runs.active().is_some() => {
             format!("a run of {name} is in progress; see 'shoal service ps {name}'")
         }
-        Some(_) if is_suspended(spec.mode.kind()) => {
+        Some(_) if spec.mode.kind().is_suspended() => {
             format!("{name} is scaled to 0; scale it up first")
         }
         Some(_) if trigger == Some(Trigger::DnsChallenge) && service.dns_challenge.is_none() => {

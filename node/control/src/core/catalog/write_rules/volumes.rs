@@ -10,7 +10,7 @@ use shoal_protocol::write::WriteError;
 use shoal_protocol::{Key, Level, ServiceId};
 
 use super::{PlannedWrite, WriteVersion};
-use crate::scheduling::scheduler::{Node, Request};
+use crate::scheduler::{Node, Request};
 use crate::state::store::Store;
 
 /// Changes all records or none.

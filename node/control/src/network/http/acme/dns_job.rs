@@ -13,7 +13,6 @@ use shoal_protocol::{Key, ServiceId, WallTime};
 
 use super::limits::HOUR;
 use crate::network::http::declared::Declared;
-use crate::scheduling::schedule::is_suspended;
 use crate::state::store::Store;
 
 /// The job that sets the records.
@@ -40,7 +39,7 @@ impl<'a> DnsJob<'a> {
     /// Returns the oldest job for challenges that is not scaled to 0.
     pub(in crate::network::http) fn find(store: &'a Store) -> Option<Self> {
         let jobs = store.services().filter(|(_, _, spec)| {
-            trigger_of(spec) == Some(Trigger::DnsChallenge) && !is_suspended(spec.mode.kind())
+            trigger_of(spec) == Some(Trigger::DnsChallenge) && !spec.mode.kind().is_suspended()
         });
         let (id, object, spec) = jobs.min_by_key(|(_, object, _)| object.created)?;
         Some(Self {

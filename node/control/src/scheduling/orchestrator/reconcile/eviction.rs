@@ -9,9 +9,9 @@ use shoal_protocol::value::{SlotTask, UnfitnessKind};
 
 use super::Reconciler;
 use crate::membership::fitness;
+use crate::scheduler::Request;
 use crate::scheduling::orchestrator::fate::Eviction;
 use crate::scheduling::orchestrator::template_of;
-use crate::scheduling::scheduler::Request;
 
 impl Reconciler<'_, '_> {
     /// Returns the reason why a task has to leave its node, if there is one. A task of an older version is checked

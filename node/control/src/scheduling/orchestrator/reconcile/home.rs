@@ -16,9 +16,9 @@ use shoal_protocol::value::{Slot, SlotTask};
 use shoal_protocol::{NodeId, TaskState};
 
 use super::Reconciler;
+use crate::scheduler::Node;
 use crate::scheduling::orchestrator::template_of;
 use crate::scheduling::orchestrator::wait::Wait;
-use crate::scheduling::scheduler::Node;
 use crate::storage::data::{FIRST_SLOT, class};
 
 impl Reconciler<'_, '_> {

@@ -17,9 +17,9 @@ use shoal_protocol::spec::templates::{TaskContext, volume_names};
 use shoal_protocol::value::{Slot, SlotTask, VOLUME_LIST_BYTES, volume_list_bytes};
 
 use super::Reconciler;
+use crate::scheduler::{Cluster, Node};
 use crate::scheduling::orchestrator::wait::{Location, Wait};
 use crate::scheduling::orchestrator::{occupies, task_context, template_of};
-use crate::scheduling::scheduler::{Cluster, Node};
 use crate::storage::data::FIRST_SLOT;
 
 /// The locations of the named volumes of a slot's next task.

@@ -5,9 +5,9 @@ use shoal_protocol::NodeId;
 use shoal_protocol::value::SlotTask;
 
 use super::Reconciler;
+use crate::scheduler::Refusals;
 use crate::scheduling::orchestrator::template_of;
 use crate::scheduling::orchestrator::wait::Wait;
-use crate::scheduling::scheduler::Refusals;
 
 impl Reconciler<'_, '_> {
     /// Returns the node to which the service is pinned, if any. Returns an error with the reason if tasks have to wait.

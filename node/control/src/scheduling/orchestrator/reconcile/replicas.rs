@@ -7,10 +7,10 @@ use shoal_protocol::value::Slot;
 use shoal_protocol::{NodeId, TaskState};
 
 use super::Reconciler;
+use crate::scheduler::Node;
 use crate::scheduling::orchestrator::{
     Reason, SLOTS_CREATED_MAX, is_lost, names_in_use, occupies, reported_state, slot,
 };
-use crate::scheduling::scheduler::Node;
 
 /// A slot whose task runs, with the spread groups and the ID of its node.
 type RunningSlot<'a> = (SlotName, Vec<&'a str>, NodeId);

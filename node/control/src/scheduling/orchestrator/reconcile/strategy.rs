@@ -3,9 +3,9 @@
 use shoal_protocol::spec::guard::{Guard, IMPLIED_PARALLELISM};
 use shoal_protocol::spec::{FailureAction, UpdateConfig, UpdateOrder};
 
-use crate::scheduling::guard::Traits;
+use crate::network::guard::Traits;
+use crate::scheduler::Cluster;
 use crate::scheduling::orchestrator::{Desired, Input, report_of};
-use crate::scheduling::scheduler::Cluster;
 
 /// Upper bound on the extra tasks of an update, well below the number of verdicts that an ingress node reports.
 const EXTRA_TASKS_MAX: usize = 64;

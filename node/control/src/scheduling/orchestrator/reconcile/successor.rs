@@ -15,11 +15,11 @@ use shoal_protocol::value::{Slot, SlotTask};
 use shoal_protocol::{NodeId, TaskState};
 
 use super::{Reconciler, replicas};
+use crate::scheduler::{self, Placed, Placer, Refusals, Request, TaskResources};
 use crate::scheduling::orchestrator::slot::{is_held_back, should_run};
 use crate::scheduling::orchestrator::usage::resources_of;
 use crate::scheduling::orchestrator::wait::Wait;
 use crate::scheduling::orchestrator::{occupies, template_of};
-use crate::scheduling::scheduler::{self, Placed, Placer, Refusals, Request, TaskResources};
 
 /// A task whose resources pass to its held-back successor.
 struct Predecessor {

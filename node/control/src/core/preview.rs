@@ -14,8 +14,8 @@ use shoal_protocol::write::{CredentialsChange, Write, WriteError};
 use shoal_protocol::{Key, Kind, NodeId, ObjectId, ServiceId};
 
 use crate::core::catalog::write_rules::{WriteVersion, plan_write, rehearse};
+use crate::scheduler::{self, Cluster, Node, Refusals, Request, TaskResources};
 use crate::scheduling::forecast::Scene;
-use crate::scheduling::scheduler::{self, Cluster, Node, Refusals, Request, TaskResources};
 use crate::state::store::Store;
 use crate::storage::data::{Service, changes, writers};
 use crate::task::plan;

@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use shoal_protocol::TaskState;
-use shoal_protocol::detach_keys::DetachKeys;
 use shoal_protocol::docker_api::Task;
 use shoal_protocol::spec::container::AWAIT_CLIENT_MAX;
+use shoal_protocol::text::detach_keys::DetachKeys;
 use tokio::time::{sleep, timeout};
 
 use crate::client::{Client, escape};

@@ -107,7 +107,8 @@ fn read_file(file: &Path) -> Result<Vec<u8>, CliError> {
 
 /// Returns the passphrase in `bytes`, the content of `file`.
 fn decode_passphrase(file: &Path, bytes: &[u8]) -> Result<String, CliError> {
-    let text = shoal_protocol::text::decode(bytes).map_err(|error| read_error(file, error))?;
+    let text =
+        shoal_protocol::text::encoding::decode(bytes).map_err(|error| read_error(file, error))?;
     first_line(&text)
 }
 

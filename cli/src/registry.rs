@@ -8,8 +8,8 @@ use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE};
 use serde::Deserialize;
 use serde_json::Value;
+use shoal_protocol::credentials::registry_auth::{RegistryAuth, host_of};
 use shoal_protocol::image::{HUB, Reference};
-use shoal_protocol::registry_auth::{RegistryAuth, host_of};
 
 use crate::client::{Client, escape};
 use crate::error::CliError;
@@ -165,8 +165,8 @@ impl DockerConfig {
         }
 
         let bytes = std::fs::read(&path).map_err(|error| read_error(&path, error))?;
-        let text =
-            shoal_protocol::text::decode(&bytes).map_err(|error| read_error(&path, error))?;
+        let text = shoal_protocol::text::encoding::decode(&bytes)
+            .map_err(|error| read_error(&path, error))?;
         let file = parse_file(&text).map_err(|error| read_error(&path, error_position(&error)))?;
         serde_json::from_value(without_nulls(file))
             .map_err(|_| read_error(&path, "it is not in the format of Docker's config.json"))

@@ -5,7 +5,7 @@ use std::os::fd::AsFd;
 use std::time::Duration;
 
 use serde_json::Value;
-use shoal_protocol::detach_keys::{DetachDetector, DetachKeys};
+use shoal_protocol::text::detach_keys::{DetachDetector, DetachKeys};
 use tokio::fs::File;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::signal::unix::{SignalKind, signal};

@@ -5,7 +5,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use shoal_protocol::WallTime;
 pub(crate) use shoal_protocol::time::{human_duration, parse_rfc3339, utc};
 
-use shoal_protocol::units::Nanos;
+use shoal_protocol::text::units::Nanos;
 
 /// Number of nanoseconds in a second.
 pub(crate) const SECOND_NANOS: i128 = 1_000_000_000;

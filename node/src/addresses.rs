@@ -4,7 +4,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use shoal_api::AddressOptions;
-use shoal_protocol::subnet::Subnet;
+use shoal_protocol::network::subnet::Subnet;
 
 use crate::config::Config;
 

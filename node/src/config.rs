@@ -11,9 +11,9 @@ use shoal_control::membership::topology::MESH_LIMIT_DEFAULT;
 use shoal_control::storage::images::GcPolicy;
 use shoal_control::storage::log_retention;
 use shoal_protocol::endpoint::Endpoint;
+use shoal_protocol::network::subnet::Subnet;
 use shoal_protocol::spec::{GenericResources, SpecError};
-use shoal_protocol::subnet::Subnet;
-use shoal_protocol::units::Bytes;
+use shoal_protocol::text::units::Bytes;
 
 use shoal_api::server::listen::TlsFiles;
 

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
-use shoal_protocol::discovery::{Announcement, DATAGRAM_BYTES_MAX};
+use shoal_protocol::peer::discovery::{Announcement, DATAGRAM_BYTES_MAX};
 use shoal_protocol::{ClusterId, NodeId};
 use tokio::net::UdpSocket;
 use tokio::sync::{Notify, mpsc};

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use crate::level::Level;
 use crate::spec::{LABEL_STACK, ServiceSpec, SpecError};
-use crate::units::{Bytes, Nanos};
+use crate::text::units::{Bytes, Nanos};
 
 pub mod table;
 #[cfg(test)]

@@ -37,7 +37,7 @@ impl Level {
     pub const PREPARED_SUCCESSORS: Level = Level(3);
 
     /// From this level on, managers grant nodes extra addresses for the quarantine
-    /// ([`crate::address::QUARANTINED_MAX`]), and nodes report the address ranges that their machines use.
+    /// ([`crate::network::address::QUARANTINED_MAX`]), and nodes report the address ranges that their machines use.
     pub const NETWORKS: Level = Level(3);
 
     /// From this level on, managers report since when they have had a quorum
@@ -48,8 +48,8 @@ impl Level {
     pub const TEMPLATES: Level = Level(3);
 
     /// From this level on, a worker needs no links to most other workers
-    /// ([`crate::message::PeerMessage::Follow`]), and a new holder sends no slots
-    /// ([`crate::message::PeerMessage::Inherited`]).
+    /// ([`crate::peer::message::PeerMessage::Follow`]), and a new holder sends no slots
+    /// ([`crate::peer::message::PeerMessage::Inherited`]).
     pub const STAR: Level = Level(3);
 
     /// Nodes of this level support terminals with the embedded driver, too.
@@ -75,7 +75,7 @@ impl Level {
     /// From this level on, volumes can have a standby copy ([`crate::volume`]).
     pub const STANDBY: Level = Level(4);
 
-    /// From this level on, the kernel carries the packets of overlay networks ([`crate::overlay_path`]).
+    /// From this level on, the kernel carries the packets of overlay networks ([`crate::network::overlay_path`]).
     pub const KERNEL_PATHS: Level = Level(4);
 
     /// From this level on, a job can have a schedule ([`crate::value::Runs`]).
@@ -102,7 +102,7 @@ impl Level {
     /// and [`crate::value::Slot::home`].
     pub const REMEMBERED_DATA: Level = Level(5);
 
-    /// From this level on, a primary holds a lease ([`crate::fence`]), a standby reports whether it could be promoted
+    /// From this level on, a primary holds a lease ([`crate::peer::fence`]), a standby reports whether it could be promoted
     /// ([`crate::volume::VolumeCheck`]), and the volumes of a stack are copied together.
     pub const CHECKED_STANDBY: Level = Level(5);
 
@@ -155,7 +155,7 @@ impl Level {
     /// From this level on, routes can admit only some visitors, and have an error page ([`crate::http::RouteOptions`]).
     pub const PRIVATE_ROUTES: Level = Level(8);
 
-    /// From this level on, a user's job sets the records of ACME's DNS-01 challenges ([`crate::tls::DnsChallenge`]).
+    /// From this level on, a user's job sets the records of ACME's DNS-01 challenges ([`crate::credentials::tls::DnsChallenge`]).
     pub const DNS_CHALLENGES: Level = Level(8);
 
     /// From this level on, a slot counts its restarts ([`crate::value::Slot::restarts`]).

@@ -6,43 +6,29 @@
 
 #![warn(missing_docs)]
 
-pub mod address;
-pub mod catalog;
 pub mod codec;
-pub mod detach_keys;
-pub mod discovery;
+pub mod credentials;
 pub mod docker_api;
 pub mod endpoint;
-pub mod fence;
 pub mod http;
 pub mod id;
 pub mod image;
-pub mod ipv6;
 pub mod json;
 pub mod labels;
-pub mod lease;
 pub mod level;
-pub mod lineage;
-pub mod message;
-pub mod natural_sort;
+pub mod network;
 pub mod object;
-pub mod overlay_path;
+pub mod peer;
 pub mod record;
-pub mod registry_auth;
 pub mod settings;
 pub mod spec;
 pub mod stack;
 pub mod status;
-pub mod subnet;
 pub mod task;
 pub mod text;
 pub mod time;
-pub mod tls;
-pub mod token;
-pub mod units;
 pub mod value;
 pub mod volume;
-pub mod words;
 pub mod write;
 
 pub use self::time::{Now, Time, WallTime};

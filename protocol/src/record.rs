@@ -9,9 +9,9 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use crate::id::{NodeId, ObjectId, ServiceId, TaskId};
-use crate::lease::LeaseId;
 use crate::level::Level;
 use crate::object::{DATA_BYTES_LIMIT, Kind, SEAL_BYTES, SPEC_BYTES_MAX};
+use crate::peer::lease::LeaseId;
 
 /// Upper bound on a record's body in bytes. Larger ones are refused when written and when received.
 pub const BODY_BYTES_MAX: usize = 512 * 1024;
@@ -47,7 +47,7 @@ impl fmt::Display for SlotName {
 pub enum Key {
     /// The cluster's own settings ([`crate::value::ClusterObject`]).
     Cluster,
-    /// The current voters ([`crate::lease::VoterSet`]).
+    /// The current voters ([`crate::peer::lease::VoterSet`]).
     Voters,
     /// The holder of a lease ([`crate::value::Claim`]).
     Claim(LeaseId),
@@ -67,11 +67,11 @@ pub enum Key {
     Object(Kind, ObjectId),
     /// The requests of a node that were executed ([`crate::value::RequestLog`]).
     Requests(NodeId),
-    /// The last recovery of the cluster ([`crate::lineage::Lineage`]); absent before the first.
+    /// The last recovery of the cluster ([`crate::peer::lineage::Lineage`]); absent before the first.
     Lineage,
-    /// The assignment of a network's addresses ([`crate::address::Shares`]).
+    /// The assignment of a network's addresses ([`crate::network::address::Shares`]).
     Shares(ObjectId),
-    /// The addresses that a node needs in each network ([`crate::address::Demand`]).
+    /// The addresses that a node needs in each network ([`crate::network::address::Demand`]).
     Demand(NodeId),
     /// A record of any kind that was added later, identified by `tag`. Versions that do not know the kind can still
     /// merge and forward the record. No version below level 3 can read such a key.
@@ -213,7 +213,7 @@ impl Key {
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
 )]
 pub struct Stamp {
-    /// Identifier of the last recovery (see [`crate::lineage::Lineage`]); 0 before the first.
+    /// Identifier of the last recovery (see [`crate::peer::lineage::Lineage`]); 0 before the first.
     pub lineage: u64,
     /// Grows with each new holder of the lease, or with each incarnation of the node.
     pub epoch: u64,

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::network::subnet::Subnet;
 use crate::object::network::{POOL, POOL_PREFIX};
-use crate::subnet::Subnet;
 
 /// Default number of past tasks that a slot keeps. Source: Docker, `--task-history-limit`.
 pub const TASK_HISTORY_DEFAULT: u64 = 5;

@@ -11,8 +11,8 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
+use crate::credentials::token::Role;
 use crate::json::Unsupported;
-use crate::token::Role;
 
 pub mod cluster;
 pub mod constraint;

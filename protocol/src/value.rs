@@ -5,20 +5,20 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use serde::{Deserialize, Serialize};
 
-use crate::address::{Demand, Shares};
-use crate::catalog::RequestNumber;
 use crate::codec::{self, CodecError};
+use crate::credentials::tls::{TLS_TAG, TlsRecord};
 use crate::id::{NodeId, ObjectId, ServiceId, TaskId};
-use crate::lease::{LeaseId, VoterSet};
 use crate::level::Level;
-use crate::lineage::Lineage;
+use crate::network::address::{Demand, Shares};
 use crate::object::{Object, Sealed};
+use crate::peer::catalog::RequestNumber;
+use crate::peer::lease::{LeaseId, VoterSet};
+use crate::peer::lineage::Lineage;
 use crate::record::{Key, PROVISIONAL_TAG, Record, SlotName};
 use crate::spec::{GenericResources, PortConfig};
 use crate::stack::{RELEASE_PLAN_TAG, STACK_TAG, StackRecord};
 use crate::task::TaskState;
 use crate::time::WallTime;
-use crate::tls::{TLS_TAG, TlsRecord};
 use crate::volume::{VOLUME_TAG, VolumeRecord};
 use crate::write::outcome::Written;
 
@@ -320,7 +320,7 @@ pub struct ServiceObject {
     pub rolled_back: bool,
     /// Published ports, including the numbers that the cluster chose.
     pub ports: Vec<PortConfig>,
-    /// Encrypted login at the image's registry, a [`crate::registry_auth::RegistryAuth`] as JSON; `None` if none is
+    /// Encrypted login at the image's registry, a [`crate::credentials::registry_auth::RegistryAuth`] as JSON; `None` if none is
     /// needed.
     pub credentials: Option<Sealed>,
     /// Encrypted login for the previous spec.
@@ -339,7 +339,7 @@ pub struct ServiceObject {
     /// Set while a deployment holds the service. `None` below [`Level::RELEASES`].
     pub hold: Option<crate::write::release::Hold>,
     /// The record for the last run of a job that sets DNS records. `None` below [`Level::DNS_CHALLENGES`].
-    pub dns_challenge: Option<crate::tls::DnsChallenge>,
+    pub dns_challenge: Option<crate::credentials::tls::DnsChallenge>,
 }
 
 impl ServiceObject {

@@ -2,14 +2,14 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::credentials::tls::TlsChange;
+use crate::credentials::token::Role;
 use crate::id::{NodeId, ObjectId, ServiceId};
 use crate::level::Level;
 use crate::object::network::NetworkSpec;
 use crate::object::{FileSpec, Kind, Sealed};
 use crate::spec::{Availability, NodeSpec, ServiceSpec};
 use crate::time::WallTime;
-use crate::tls::TlsChange;
-use crate::token::Role;
 use crate::value::{Alerts, ClusterObject, Rebalance};
 use crate::volume::{VolumeChange, level_4};
 
@@ -220,7 +220,7 @@ pub enum Write {
         /// Identifier of the job.
         id: ServiceId,
         /// The record to set.
-        challenge: crate::tls::DnsChallenge,
+        challenge: crate::credentials::tls::DnsChallenge,
     },
 }
 

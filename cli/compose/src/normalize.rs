@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Map, Value as Json, json};
 use shoal_protocol::spec::device_request::COUNT_ALL;
-use shoal_protocol::units::{Bytes, Nanos, go_duration};
+use shoal_protocol::text::units::{Bytes, Nanos, go_duration};
 
 use crate::budget::Budget;
 use crate::error::Fault;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use serde_json::{Value as Json, json};
-use shoal_protocol::words::{self, Dialect};
+use shoal_protocol::text::words::{self, Dialect};
 
 use crate::error::{ComposeError, Fault};
 use crate::interpolate::{Interpolator, Variables};

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
 use std::rc::Rc;
 
-use shoal_protocol::text;
+use shoal_protocol::text::encoding;
 
 use crate::budget::{Budget, VALUE_BYTES};
 use crate::error::Fault;
@@ -147,7 +147,7 @@ fn decode(bytes: &[u8]) -> Result<String, Fault> {
         )));
     }
     let text =
-        text::decode(bytes).map_err(|error| Fault::on_line(error.line, error.to_string()))?;
+        encoding::decode(bytes).map_err(|error| Fault::on_line(error.line, error.to_string()))?;
     Ok(text.replace("\r\n", "\n"))
 }
 

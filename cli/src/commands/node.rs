@@ -10,8 +10,8 @@ mod update;
 
 use clap::Subcommand;
 use serde_json::Value;
+use shoal_protocol::credentials::token::Role;
 use shoal_protocol::docker_api::{Info, Node};
-use shoal_protocol::token::Role;
 
 use crate::client::{Client, escape};
 use crate::error::CliError;

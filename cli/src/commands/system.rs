@@ -2,7 +2,7 @@
 
 use clap::Subcommand;
 use serde_json::{Value, json};
-use shoal_protocol::units::human_size;
+use shoal_protocol::text::units::human_size;
 
 use super::image;
 use crate::client::Client;

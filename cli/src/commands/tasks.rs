@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 use shoal_protocol::TaskState;
 use shoal_protocol::docker_api::{Service, Task};
-use shoal_protocol::natural_sort::Natural;
 use shoal_protocol::spec::PublishMode;
+use shoal_protocol::text::natural_sort::Natural;
 
 use crate::client::Client;
 use crate::error::CliError;

@@ -14,8 +14,8 @@ mod rm;
 
 use clap::Subcommand;
 use shoal_protocol::docker_api::{KnownVolume, NodeVolume, NodeVolumes, StandbyStatus};
-use shoal_protocol::natural_sort::sort_by_name;
-use shoal_protocol::units::human_size;
+use shoal_protocol::text::natural_sort::sort_by_name;
+use shoal_protocol::text::units::human_size;
 
 use crate::client::{Client, escape};
 use crate::error::CliError;

@@ -4,7 +4,7 @@ use shoal_protocol::spec::{ContainerSpec, Healthcheck};
 
 use super::optional::set;
 use crate::error::CliError;
-use shoal_protocol::units::Nanos;
+use shoal_protocol::text::units::Nanos;
 
 /// The flags, which `service create` and `service update` share.
 #[derive(Debug, Default, PartialEq, clap::Args)]

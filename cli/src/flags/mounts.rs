@@ -12,7 +12,7 @@ use shoal_protocol::spec::Mount;
 use shoal_protocol::spec::mount::MountKind;
 
 use crate::error::CliError;
-use shoal_protocol::units::Bytes;
+use shoal_protocol::text::units::Bytes;
 
 /// A parsed `--mount` flag.
 #[derive(Debug, Clone, PartialEq)]

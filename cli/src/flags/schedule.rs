@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use shoal_protocol::spec::schedule::{DEADLINE, LABELS, SCHEDULE, TIMEOUT, ZONE};
-use shoal_protocol::units::{Nanos, go_duration};
+use shoal_protocol::text::units::{Nanos, go_duration};
 
 /// Schedule flags of `service create` and `service update`.
 #[derive(Debug, Default, PartialEq, clap::Args)]

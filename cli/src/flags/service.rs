@@ -16,8 +16,8 @@ use shoal_protocol::spec::{
     RESTART_DELAY_NANOS_DEFAULT, RestartCondition, RestartPolicy, ServiceSpec, UpdateConfig,
     UpdateOrder,
 };
-use shoal_protocol::units::{Bytes, NanoCpus, Nanos, go_duration};
-use shoal_protocol::words::{self, Dialect};
+use shoal_protocol::text::units::{Bytes, NanoCpus, Nanos, go_duration};
+use shoal_protocol::text::words::{self, Dialect};
 
 use super::container::SettingArgs;
 use super::health::HealthArgs;
@@ -490,7 +490,8 @@ fn env_from_flag(flag: &str) -> Result<String, CliError> {
 /// that is not set in this process. Source: docker/cli, `kvfile`.
 pub(crate) fn env_from_file(path: &Path) -> Result<Vec<String>, CliError> {
     let bytes = read_env_file(path)?;
-    let text = shoal_protocol::text::decode(&bytes).map_err(|error| env_file_error(path, error))?;
+    let text = shoal_protocol::text::encoding::decode(&bytes)
+        .map_err(|error| env_file_error(path, error))?;
 
     let mut env = Vec::new();
     for line in text.lines().map(str::trim_start) {

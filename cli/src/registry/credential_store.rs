@@ -11,7 +11,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde::Serialize;
 use serde_json::ser::{PrettyFormatter, Serializer};
 use serde_json::{Value, json};
-use shoal_protocol::registry_auth::{RegistryAuth, host_of};
+use shoal_protocol::credentials::registry_auth::{RegistryAuth, host_of};
 
 use super::{DockerConfig, TOKEN_USER, credential_helper, key_of, path};
 use crate::error::CliError;
@@ -114,7 +114,8 @@ fn read_for_change(path: &Path) -> Result<Value, CliError> {
         Err(error) => return Err(write_error(path, error)),
     };
 
-    let text = shoal_protocol::text::decode(&bytes).map_err(|error| write_error(path, error))?;
+    let text =
+        shoal_protocol::text::encoding::decode(&bytes).map_err(|error| write_error(path, error))?;
     let file = super::parse_file(&text)
         .map_err(|error| write_error(path, super::error_position(&error)))?;
     Ok(super::without_nulls(file))

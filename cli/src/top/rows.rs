@@ -8,7 +8,7 @@ use shoal_protocol::http::RouteStatus;
 use shoal_protocol::json::variant_name;
 use shoal_protocol::spec::{Availability, LABEL_STACK, PublishMode};
 use shoal_protocol::status::LeaseReport;
-use shoal_protocol::units::{bytes_size, cpus, human_size};
+use shoal_protocol::text::units::{bytes_size, cpus, human_size};
 use shoal_protocol::value::UpdateState;
 
 use super::snapshot::{ClusterEvent, Snapshot};

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 use shoal_protocol::docker_api::{Node, Service, Task};
-use shoal_protocol::natural_sort::sort_by_name;
 use shoal_protocol::spec::LABEL_STACK;
 use shoal_protocol::status::StatusReport;
+use shoal_protocol::text::natural_sort::sort_by_name;
 
 use crate::commands::tasks::sort_key;
 use crate::top::traffic::Traffic;

@@ -19,6 +19,7 @@ use shoal_control::network::overlay::Attachment;
 use shoal_control::scheduling::forecast::Scene;
 use shoal_control::storage::volumes::{PlannedPromotion, promotion};
 use shoal_identity::{Backup, Purpose, UnlockKey};
+use shoal_protocol::credentials::token::Role;
 use shoal_protocol::docker_api::KnownVolume;
 use shoal_protocol::docker_api::{
     ContainerStats, DiskSpace, JoinTokens, PeerLink, RebalanceStatus, ServiceStates, StackReleases,
@@ -29,7 +30,6 @@ use shoal_protocol::object::Sealed;
 use shoal_protocol::settings::ClusterSettings;
 use shoal_protocol::spec::{Availability, ContainerSpec, ServiceSpec};
 use shoal_protocol::status::StatusReport;
-use shoal_protocol::token::Role;
 use shoal_protocol::value::NodeStatus;
 use shoal_protocol::write::{Write, WriteError, Written};
 use shoal_protocol::{NodeId, ObjectId, ServiceId, TaskId, WallTime};

@@ -14,8 +14,8 @@ use bytes::Bytes;
 use futures::{StreamExt, stream};
 use serde::Deserialize;
 use shoal_containers::driver::{LogLine, LogQuery, LogStream};
+use shoal_protocol::credentials::token::Role;
 use shoal_protocol::docker_api::frame::HEADER_BYTES;
-use shoal_protocol::token::Role;
 use shoal_protocol::{ServiceId, TaskId, WallTime};
 
 use self::reader::{LogReader, ReaderGroup};

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 use serde::Serialize;
+use shoal_protocol::credentials::token::Role;
 use shoal_protocol::docker_api::VirtualIp;
 use shoal_protocol::object::network::INGRESS;
 use shoal_protocol::object::{Kind, ObjectHead};
@@ -12,7 +13,6 @@ use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::validate::read_template;
 use shoal_protocol::spec::{NodeSpec, ServiceSpec};
 use shoal_protocol::status::UnderReplicatedService;
-use shoal_protocol::token::Role;
 use shoal_protocol::value::{
     ClusterObject, NodeObject, NodeStatus, Progress, Restarts, Runs, ServiceObject, SlotTask,
     TaskReport,

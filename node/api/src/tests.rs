@@ -34,16 +34,16 @@ use shoal_control::network::overlay::Attachment;
 use shoal_control::state::store::Store;
 use shoal_control::storage::volumes::{PlannedPromotion, promotion};
 use shoal_identity::{Backup, ManagerKey, Purpose, UnlockKey};
+use shoal_protocol::credentials::token::Role;
 use shoal_protocol::docker_api::KnownVolume;
 use shoal_protocol::docker_api::{ContainerStats, JoinTokens, TaskReachability};
 use shoal_protocol::http::{HttpRoute, RenewRequest};
-use shoal_protocol::lease::{LeaseId, VoterSet};
 use shoal_protocol::object::{self, Sealed};
+use shoal_protocol::peer::lease::{LeaseId, VoterSet};
 use shoal_protocol::record::SlotName;
 use shoal_protocol::settings::ClusterSettings;
 use shoal_protocol::spec::{Availability, PortConfig};
 use shoal_protocol::status::StatusReport;
-use shoal_protocol::token::Role;
 use shoal_protocol::value::{
     self, ClusterObject, NodeObject, NodeStatus, Progress, ServiceObject, Slot, SlotTask,
     TaskReport, UpdateState,

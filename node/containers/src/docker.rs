@@ -26,11 +26,11 @@ use shoal_control::task::plan::{
 };
 use shoal_control::task::{ContainerPlan, FoundContainer, FoundState, Running};
 use shoal_network::overlay::{Egress, Overlay};
+use shoal_protocol::credentials::registry_auth::RegistryAuth;
 use shoal_protocol::docker_api::ContainerStats;
+use shoal_protocol::network::subnet::Subnet;
 use shoal_protocol::record::SlotName;
-use shoal_protocol::registry_auth::RegistryAuth;
 use shoal_protocol::spec::Mount;
-use shoal_protocol::subnet::Subnet;
 use shoal_protocol::{ClusterId, NodeId, TaskId};
 use tokio::io::AsyncRead;
 use tokio::sync::OnceCell;

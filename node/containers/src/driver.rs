@@ -18,10 +18,10 @@ use shoal_control::task::lifecycle::ellipsize;
 use shoal_control::task::{ContainerPlan, FoundContainer, Running};
 use shoal_images::ImageError;
 pub use shoal_images::{ImageInfo, PULL_TIMEOUT, RemovedImage};
+use shoal_protocol::credentials::registry_auth::RegistryAuth;
 use shoal_protocol::docker_api::ContainerStats;
-use shoal_protocol::registry_auth::RegistryAuth;
+use shoal_protocol::network::subnet::Subnet;
 use shoal_protocol::spec::mount::{Mount, MountKind};
-use shoal_protocol::subnet::Subnet;
 use shoal_protocol::{TaskId, WallTime};
 use tokio::io::AsyncRead;
 

@@ -20,10 +20,10 @@ use shoal_control::storage::images::{GcPolicy, Wanted};
 use shoal_control::task::health::HealthStatus;
 use shoal_control::task::{ContainerPlan, FoundContainer, FoundState, Running};
 use shoal_protocol::TaskId;
+use shoal_protocol::credentials::registry_auth::RegistryAuth;
 use shoal_protocol::docker_api::ContainerStats;
-use shoal_protocol::registry_auth::RegistryAuth;
+use shoal_protocol::network::subnet::Subnet;
 use shoal_protocol::spec::Mount;
-use shoal_protocol::subnet::Subnet;
 use tokio::io::AsyncRead;
 use tokio::sync::OnceCell;
 

@@ -15,8 +15,8 @@ use parking_lot::{Mutex, MutexGuard};
 use shoal_control::task::health::{HealthStatus, Policy};
 use shoal_control::task::{ContainerPlan, FoundContainer, FoundState, Running};
 use shoal_protocol::TaskId;
+use shoal_protocol::credentials::registry_auth::RegistryAuth;
 use shoal_protocol::docker_api::ContainerStats;
-use shoal_protocol::registry_auth::RegistryAuth;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::sync::{mpsc, watch};
 

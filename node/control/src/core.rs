@@ -20,9 +20,9 @@
 
 use rand::SeedableRng;
 use rand::rngs::StdRng;
-use shoal_protocol::lease::LeaseId;
-use shoal_protocol::message::{AppendError, Appended, PeerMessage};
-use shoal_protocol::token::{Role, RoleGrant};
+use shoal_protocol::credentials::token::{Role, RoleGrant};
+use shoal_protocol::peer::lease::LeaseId;
+use shoal_protocol::peer::message::{AppendError, Appended, PeerMessage};
 use shoal_protocol::value::NodeStatus;
 use shoal_protocol::value::Value;
 use shoal_protocol::{Key, NodeId, Now, Time};

@@ -27,7 +27,7 @@ mod tests;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use shoal_protocol::lease::{
+use shoal_protocol::peer::lease::{
     Answer, ExpiringLease, LeaseId, LeaseMessage, LeaseRequest, Release, SetVersion, VoterSet,
 };
 use shoal_protocol::{NodeId, Time};

@@ -9,13 +9,13 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use shoal_protocol::credentials::token::Role;
 use shoal_protocol::spec::data_class::{DataClass, Observed};
 use shoal_protocol::spec::device_request::{self, DeviceRequest};
 use shoal_protocol::spec::{
     Availability, Constraint, GenericResources, LogDriver, Mount, NodeSpec, Platform, PortConfig,
     PublishedPort, Reservations, SpreadKey, TaskTemplate, generic,
 };
-use shoal_protocol::token::Role;
 use shoal_protocol::value::{NodeStatus, UnfitnessKind};
 use shoal_protocol::{Level, NodeId, ServiceId, Time, WallTime};
 

@@ -9,8 +9,8 @@ use std::num::NonZeroU32;
 
 use ring::pbkdf2;
 use serde::{Deserialize, Serialize};
-use shoal_protocol::catalog::Position;
 use shoal_protocol::docker_api::KnownError;
+use shoal_protocol::peer::catalog::Position;
 use shoal_protocol::record::Record;
 use shoal_protocol::value::{ClusterObject, Value};
 use shoal_protocol::{Key, WallTime, codec};

@@ -13,7 +13,7 @@ use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, IsCa, Issuer, KeyPair,
     KeyUsagePurpose, PKCS_ED25519, PublicKeyData, SerialNumber, SignatureAlgorithm,
 };
-use shoal_protocol::token::{Role, RoleGrant};
+use shoal_protocol::credentials::token::{Role, RoleGrant};
 use shoal_protocol::{ClusterId, NodeId, WallTime};
 use x509_parser::certificate::X509Certificate;
 use x509_parser::oid_registry::{OID_SIG_ED25519, OID_X509_COMMON_NAME};

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use shoal_protocol::credentials::token::{JoinSecret, JoinToken, Role, RoleGrant};
 use shoal_protocol::settings::ClusterSettings;
-use shoal_protocol::token::{JoinSecret, JoinToken, Role, RoleGrant};
 use shoal_protocol::value::ClusterObject;
 use shoal_protocol::{ClusterId, NodeId, WallTime, codec};
 use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};

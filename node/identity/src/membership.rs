@@ -3,7 +3,7 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
-use shoal_protocol::token::{Role, RoleGrant};
+use shoal_protocol::credentials::token::{Role, RoleGrant};
 use shoal_protocol::value::ClusterObject;
 use shoal_protocol::{ClusterId, codec};
 use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};

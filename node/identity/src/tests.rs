@@ -1,8 +1,8 @@
 mod clock_skew;
 
 use shoal_protocol::WallTime;
+use shoal_protocol::credentials::token::{Role, RoleGrant};
 use shoal_protocol::settings::{CERTIFICATE_DEFAULT, ClusterSettings};
-use shoal_protocol::token::{Role, RoleGrant};
 use std::time::Duration;
 
 use super::*;

@@ -123,8 +123,8 @@ impl Trust {
 
 #[cfg(test)]
 mod tests {
+    use shoal_protocol::credentials::token::{Role, RoleGrant};
     use shoal_protocol::settings::CERTIFICATE_DEFAULT;
-    use shoal_protocol::token::{Role, RoleGrant};
     use shoal_protocol::value::ClusterObject;
 
     use super::*;

@@ -12,8 +12,8 @@ use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
 use serde_json::json;
 use sha2::{Digest, Sha256};
 use shoal_fs::TempFile;
+use shoal_protocol::credentials::registry_auth::RegistryAuth;
 use shoal_protocol::image::Reference;
-use shoal_protocol::registry_auth::RegistryAuth;
 use tokio::sync::mpsc;
 use tokio_util::io::ReaderStream;
 

@@ -17,8 +17,8 @@ use shoal_http::endpoint::Endpoint;
 pub use shoal_http::endpoint::InsecureRegistry;
 use shoal_http::proxy::Proxies;
 use shoal_http::tls::{self, TlsConfigs};
+use shoal_protocol::credentials::registry_auth::RegistryAuth;
 use shoal_protocol::image::{HUB, Reference};
-use shoal_protocol::registry_auth::RegistryAuth;
 use tokio::sync::OnceCell;
 
 use self::circuit_breaker::CircuitBreaker;

@@ -8,7 +8,7 @@ use futures::TryStreamExt;
 use rtnetlink::packet_route::neighbour::{NeighbourMessage, NeighbourState};
 use rtnetlink::{Handle, LinkUnspec, RouteMessageBuilder};
 use shoal_control::network::overlay::Attachment;
-use shoal_protocol::ipv6::Ipv6Subnet;
+use shoal_protocol::network::ipv6::Ipv6Subnet;
 
 use crate::kernel::{has_ipv6, link_index};
 

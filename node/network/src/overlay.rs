@@ -15,7 +15,7 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use shoal_control::network::overlay::{Attachment, Plan};
 use shoal_protocol::docker_api::TaskReachability;
-use shoal_protocol::overlay_path::Obstacles;
+use shoal_protocol::network::overlay_path::Obstacles;
 use shoal_protocol::{NodeId, TaskId};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot, watch};

@@ -6,7 +6,7 @@ use shoal_containers::driver::secrets::StaticFiles;
 use shoal_containers::fake::{FakeCall, FakeDriver};
 use shoal_control::task::{NodeIdentity, PlannedFile};
 use shoal_protocol::ServiceId;
-use shoal_protocol::registry_auth::RegistryAuth;
+use shoal_protocol::credentials::registry_auth::RegistryAuth;
 use shoal_protocol::spec::{ContainerSpec, TaskTemplate};
 
 use super::*;

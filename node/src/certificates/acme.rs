@@ -19,9 +19,9 @@ use shoal_control::status::findings::one_line;
 use shoal_http::HttpClient;
 use shoal_identity::Purpose;
 use shoal_protocol::WallTime;
+use shoal_protocol::credentials::tls::{self, Order, Registration};
 use shoal_protocol::http::{AcmeSettings, LETS_ENCRYPT};
 use shoal_protocol::object::Sealed;
-use shoal_protocol::tls::{self, Order, Registration};
 use zeroize::Zeroizing;
 
 use super::bundle::Bundle;

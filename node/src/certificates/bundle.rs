@@ -9,7 +9,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
 use shoal_identity::{IdentityError, Purpose};
-use shoal_protocol::tls::{Certificate, digest};
+use shoal_protocol::credentials::tls::{Certificate, digest};
 use shoal_protocol::{Key, WallTime};
 use x509_parser::prelude::{ASN1Time, FromDer, GeneralName, X509Certificate, X509Error};
 use zeroize::Zeroizing;

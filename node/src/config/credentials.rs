@@ -5,7 +5,7 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use shoal_identity::{InvalidPeerSecret, PeerSecret};
-use shoal_protocol::token::{InvalidToken, JoinToken};
+use shoal_protocol::credentials::token::{InvalidToken, JoinToken};
 
 use super::Config;
 
@@ -58,6 +58,6 @@ fn read_trimmed(path: &Path) -> io::Result<String> {
     File::open(path)?
         .take(FILE_BYTES_MAX)
         .read_to_end(&mut bytes)?;
-    let text = shoal_protocol::text::decode(&bytes)?;
+    let text = shoal_protocol::text::encoding::decode(&bytes)?;
     Ok(text.trim().to_owned())
 }

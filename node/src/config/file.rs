@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Command, FromArgMatches};
-use shoal_protocol::units::Bytes;
+use shoal_protocol::text::units::Bytes;
 use toml::de::{DeTable, DeValue};
 
 use super::{Config, Retention};
@@ -198,7 +198,7 @@ fn read_text(path: &Path) -> io::Result<String> {
     }
 
     let bytes = fs::read(path)?;
-    Ok(shoal_protocol::text::decode(&bytes)?.into_owned())
+    Ok(shoal_protocol::text::encoding::decode(&bytes)?.into_owned())
 }
 
 /// Returns the number of the line that contains a byte offset, counted from 1.

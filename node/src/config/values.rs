@@ -5,7 +5,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use shoal_containers::driver::Capacity;
-use shoal_protocol::units::{Bytes, Nanos, bytes_size};
+use shoal_protocol::text::units::{Bytes, Nanos, bytes_size};
 
 /// An IP address with or without a port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -10,8 +10,8 @@ use shoal_api::SwarmBackend;
 use shoal_control::membership::view::Health;
 use shoal_control::status::alerts::{self, Alerter, DELAY_DEFAULT, LocalProblems, Message};
 use shoal_protocol::ClusterId;
-use shoal_protocol::lease::LeaseId;
-use shoal_protocol::token::Role;
+use shoal_protocol::credentials::token::Role;
+use shoal_protocol::peer::lease::LeaseId;
 use shoal_protocol::value::Alerts;
 use shoal_protocol::write::Write;
 

@@ -44,8 +44,8 @@ use shoal_protocol::docker_api::{
     StackReleases, TaskReachability,
 };
 use shoal_protocol::http::{CheckRequest, CheckResult, HttpRoute, NodeRequests, RenewRequest};
-use shoal_protocol::lease::LeaseId;
 use shoal_protocol::object::Sealed;
+use shoal_protocol::peer::lease::LeaseId;
 use shoal_protocol::settings::CERTIFICATE_DEFAULT;
 use shoal_protocol::spec::{Availability, ContainerSpec, ServiceSpec};
 use shoal_protocol::status::StatusReport;

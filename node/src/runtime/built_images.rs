@@ -11,7 +11,7 @@ use axum::http::header;
 use futures::{StreamExt, TryStreamExt};
 use shoal_api::{ApiError, read_error_message};
 use shoal_control::membership::view::Health;
-use shoal_protocol::token::Role;
+use shoal_protocol::credentials::token::Role;
 use shoal_protocol::{NodeId, TaskId};
 use shoal_volumes::moves::TarStream;
 

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 
-use shoal_protocol::subnet::Subnet;
+use shoal_protocol::network::subnet::Subnet;
 use shoal_protocol::value::RANGES_MAX;
 
 use crate::addresses::Machine;

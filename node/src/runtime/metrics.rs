@@ -17,8 +17,8 @@ use prometheus_client::registry::Registry;
 use shoal_containers::driver::metrics::DriverMetrics;
 use shoal_control::core::{Control, Counts, Notice};
 use shoal_network::overlay::OverlayMetrics;
-use shoal_protocol::lease::LeaseId;
-use shoal_protocol::message::PeerMessage;
+use shoal_protocol::peer::lease::LeaseId;
+use shoal_protocol::peer::message::PeerMessage;
 use shoal_protocol::{NodeId, Time};
 
 use crate::disk::Disk;

@@ -4,7 +4,7 @@ use shoal_api::snapshot::NodeState;
 use shoal_control::core::Control;
 use shoal_control::membership::view::Health;
 use shoal_protocol::NodeId;
-use shoal_protocol::lease::LeaseId;
+use shoal_protocol::peer::lease::LeaseId;
 
 pub(super) fn node_state(control: &Control, node: NodeId) -> NodeState {
     match control.nodes().reachability(node) {

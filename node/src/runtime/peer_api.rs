@@ -12,7 +12,7 @@ use shoal_api::server::listen;
 use shoal_api::{ApiError, FromPeer};
 use shoal_control::membership::dialer::HANDSHAKE_TIMEOUT;
 use shoal_protocol::NodeId;
-use shoal_protocol::token::Role;
+use shoal_protocol::credentials::token::Role;
 
 use crate::transport::{PeerStream, TransportHandle};
 

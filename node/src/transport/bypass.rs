@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use shoal_protocol::NodeId;
-use shoal_protocol::lease::LeaseMessage;
-use shoal_protocol::message::PeerMessage;
+use shoal_protocol::peer::lease::LeaseMessage;
+use shoal_protocol::peer::message::PeerMessage;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 

@@ -4,8 +4,8 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 use shoal_identity::{Lock, ManagerKey, Membership};
+use shoal_protocol::credentials::token::JoinSecret;
 use shoal_protocol::spec::Availability;
-use shoal_protocol::token::JoinSecret;
 use shoal_protocol::{Level, NodeId};
 
 /// A node's request to join the cluster.

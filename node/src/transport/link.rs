@@ -17,7 +17,7 @@ use libp2p::{PeerId, StreamProtocol};
 use parking_lot::Mutex;
 use shoal_identity::Certificate;
 use shoal_protocol::codec::{self, CodecError, FRAME_BYTES_MAX};
-use shoal_protocol::message::PeerMessage;
+use shoal_protocol::peer::message::PeerMessage;
 use shoal_protocol::{Level, NodeId};
 use shoal_semaphore::Limits;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};

@@ -13,7 +13,7 @@ use libp2p::swarm::ConnectionId;
 use serde::{Deserialize, Serialize};
 use shoal_identity::{PeerProof, PeerSecret};
 use shoal_protocol::NodeId;
-use shoal_protocol::token::Role;
+use shoal_protocol::credentials::token::Role;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 

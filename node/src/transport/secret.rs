@@ -9,7 +9,7 @@ use std::io;
 use serde::{Deserialize, Serialize};
 use shoal_control::core::AccessError;
 use shoal_protocol::codec::FRAME_BYTES_MAX;
-use shoal_protocol::token::Role;
+use shoal_protocol::credentials::token::Role;
 use shoal_protocol::{Key, NodeId, ObjectId, TaskId};
 use shoal_semaphore::FairSemaphore;
 use tokio::sync::mpsc;

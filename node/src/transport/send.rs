@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use shoal_protocol::message::PeerMessage;
+use shoal_protocol::peer::message::PeerMessage;
 use shoal_protocol::{Level, NodeId};
 
 use super::link::Link;

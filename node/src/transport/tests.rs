@@ -11,8 +11,8 @@ mod stream_resets;
 mod throughput;
 
 use shoal_identity::{ClusterSecrets, ManagerKey, Root, create_cluster};
+use shoal_protocol::credentials::token::JoinToken;
 use shoal_protocol::settings::CERTIFICATE_DEFAULT;
-use shoal_protocol::token::JoinToken;
 use shoal_protocol::{Level, codec};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;

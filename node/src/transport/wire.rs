@@ -11,8 +11,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use shoal_protocol::TaskId;
 use shoal_protocol::codec;
+use shoal_protocol::credentials::token::JoinSecret;
 use shoal_protocol::spec::Availability;
-use shoal_protocol::token::JoinSecret;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use zeroize::Zeroizing;
 

@@ -19,9 +19,9 @@ use shoal_control::task::{
 };
 use shoal_network::overlay::{Overlay, OverlayMetrics};
 use shoal_node::agent::Agent;
+use shoal_protocol::network::subnet::Subnet;
 use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::{ContainerSpec, PortConfig, PublishMode, TaskTemplate};
-use shoal_protocol::subnet::Subnet;
 use shoal_protocol::{ObjectId, ServiceId, TaskId, TaskState};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;

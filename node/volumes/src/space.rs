@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::StatVfs;
 use shoal_containers::disk_space;
-use shoal_protocol::units::human_size;
+use shoal_protocol::text::units::human_size;
 
 use crate::error::{Context, VolumeError};
 

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::units::human_size;
+use crate::text::units::human_size;
 
 /// A disk is nearly full below both of these. Unused images are removed earlier, by default below 10%.
 const LOW_PERCENT: u64 = 5;

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::{TlsInfo, Version};
+use crate::credentials::token::Role;
 use crate::spec::constraint::ConstraintKey;
 use crate::spec::{Constraint, NodeSpec, Platform, Reservations, is_zero};
-use crate::token::Role;
 
 /// A node of the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

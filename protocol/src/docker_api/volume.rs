@@ -191,7 +191,7 @@ impl StandbyStatus {
 
 /// Formats the age of a copy, such as `1m5s`.
 pub fn age_text(seconds: u64) -> String {
-    crate::units::go_duration(seconds.saturating_mul(1_000_000_000))
+    crate::text::units::go_duration(seconds.saturating_mul(1_000_000_000))
 }
 
 /// The response to `POST /shoal/volumes/{name}/promote`.

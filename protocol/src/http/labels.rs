@@ -10,7 +10,7 @@ use std::time::Duration;
 use super::settings::parse_range;
 use crate::Kind;
 use crate::object::NAME_CHARS_MAX;
-use crate::units::{Nanos, UnitError};
+use crate::text::units::{Nanos, UnitError};
 
 /// Start of every label of a route.
 pub const PREFIX: &str = "shoal.http.";

@@ -1,6 +1,6 @@
 //! Networks: the spec that users write, and the address blocks of each network.
 //!
-//! The assignment of single addresses to nodes is in [`crate::address`].
+//! The assignment of single addresses to nodes is in [`crate::network::address`].
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -10,12 +10,12 @@ use sha2::{Digest, Sha256};
 
 use super::SPEC_BYTES_MAX;
 use crate::id::{ClusterId, ObjectId};
-use crate::ipv6::Ipv6Subnet;
 use crate::json::Unsupported;
+use crate::network::ipv6::Ipv6Subnet;
+use crate::network::subnet::Subnet;
 use crate::spec::encoding;
 use crate::spec::error::{invalid, unsupported};
 use crate::spec::{NodeNetwork, SpecError, is_zero, validate_name};
-use crate::subnet::Subnet;
 
 /// Name of the network for published ports, which every cluster has. Source: Docker.
 pub const INGRESS: &str = "ingress";

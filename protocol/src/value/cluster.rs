@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::NodeStatus;
+use crate::credentials::token::Role;
 use crate::id::{ClusterId, NodeId};
 use crate::json;
 use crate::settings::{ClusterSettings, SettingsError};
 use crate::spec::cluster::ClusterSpec;
 use crate::spec::node_loss::WAIT;
 use crate::time::WallTime;
-use crate::token::Role;
 
 /// Upper bound on the former roots that are remembered. A node whose certificate comes from an older one needs a join
 /// token to return.

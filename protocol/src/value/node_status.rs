@@ -5,13 +5,13 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
+use crate::credentials::token::RoleGrant;
 use crate::id::{NodeId, TaskId};
-use crate::lease::SetVersion;
-use crate::overlay_path::Obstacles;
+use crate::network::overlay_path::Obstacles;
+use crate::network::subnet::Subnet;
+use crate::peer::lease::SetVersion;
 use crate::spec::GenericResources;
-use crate::subnet::Subnet;
 use crate::time::WallTime;
-use crate::token::RoleGrant;
 use crate::volume::{REPORTS_MAX, VolumeChecks, VolumeReports};
 
 /// A node's report about itself.

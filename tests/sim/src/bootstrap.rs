@@ -3,10 +3,10 @@
 use shoal_control::core::bootstrap;
 use shoal_control::lease::Durable;
 use shoal_control::state::store::Store;
+use shoal_protocol::credentials::token::Role;
 use shoal_protocol::record::Record;
 use shoal_protocol::spec::cluster::ClusterSpec;
 use shoal_protocol::spec::{Availability, NodeSpec};
-use shoal_protocol::token::Role;
 use shoal_protocol::value::{ClusterObject, NodeObject, Value};
 use shoal_protocol::{ClusterId, Key, NodeId, Stamp, WallTime};
 

@@ -11,8 +11,8 @@ use rand::RngExt;
 use shoal_control::core::{Event, Trust, keys};
 use shoal_control::membership::certificates::{Members, Signer};
 use shoal_control::membership::renewal::{Renewal, Source, Validity, may_replace};
+use shoal_protocol::credentials::token::{Role, RoleGrant};
 use shoal_protocol::settings::CERTIFICATE_DEFAULT;
-use shoal_protocol::token::{Role, RoleGrant};
 use shoal_protocol::value::ClusterObject;
 use shoal_protocol::{NodeId, Now, Time, WallTime};
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use shoal_control::core::keys;
 use shoal_control::scheduling::orchestrator::is_complete;
 use shoal_control::state::store::Store;
-use shoal_protocol::token::Role;
+use shoal_protocol::credentials::token::Role;
 use shoal_protocol::{Key, NodeId, ServiceId, Stamp, TaskId, TaskState};
 
 use crate::host::Host;

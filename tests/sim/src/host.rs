@@ -13,10 +13,10 @@ use shoal_control::network::overlay;
 use shoal_control::network::routes::RouteTable;
 use shoal_control::state::store::Store;
 use shoal_control::task::{ContainerPlan, FoundContainer};
-use shoal_protocol::catalog::{HistoryReport, Proposal};
-use shoal_protocol::lease::LeaseId;
+use shoal_protocol::credentials::token::{Role, RoleGrant};
+use shoal_protocol::peer::catalog::{HistoryReport, Proposal};
+use shoal_protocol::peer::lease::LeaseId;
 use shoal_protocol::record::{Record, SlotName};
-use shoal_protocol::token::{Role, RoleGrant};
 use shoal_protocol::value::{NodeStatus, Verdict};
 use shoal_protocol::{
     ClusterId, Key, Level, NodeId, Now, ObjectId, ServiceId, TaskId, Time, WallTime,

@@ -12,10 +12,10 @@ use rand::{RngExt, SeedableRng};
 use shoal_control::core::{Event, RequestId};
 use shoal_control::faults::Faults;
 use shoal_control::membership::topology::MESH_LIMIT_DEFAULT;
-use shoal_protocol::lease::{LeaseId, VOTERS_MAX};
-use shoal_protocol::message::PeerMessage;
+use shoal_protocol::credentials::token::Role;
+use shoal_protocol::peer::lease::{LeaseId, VOTERS_MAX};
+use shoal_protocol::peer::message::PeerMessage;
 use shoal_protocol::spec::Availability;
-use shoal_protocol::token::Role;
 use shoal_protocol::write::{Write, WriteError, Written};
 use shoal_protocol::{Level, NodeId, Now, Time, WallTime};
 

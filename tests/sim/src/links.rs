@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use rand::RngExt;
 use shoal_control::core::Event;
-use shoal_protocol::message::PeerMessage;
+use shoal_protocol::peer::message::PeerMessage;
 use shoal_protocol::{Level, NodeId};
 
 use super::{HostEvent, Sim, Situation};

@@ -11,8 +11,8 @@ use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 use shoal_control::core::RequestId;
 use shoal_control::state::store::Store;
-use shoal_protocol::lease::LeaseId;
-use shoal_protocol::token::Role;
+use shoal_protocol::credentials::token::Role;
+use shoal_protocol::peer::lease::LeaseId;
 use shoal_protocol::write::{Write, WriteError, Written};
 use shoal_protocol::{ServiceId, Time};
 

@@ -4,8 +4,8 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 use shoal_control::core::{RequestId, keys};
 use shoal_protocol::ServiceId;
+use shoal_protocol::credentials::token::Role;
 use shoal_protocol::spec::{Availability, NodeSpec};
-use shoal_protocol::token::Role;
 use shoal_protocol::write::Write;
 
 use super::certificates::root_name;

@@ -6,7 +6,7 @@ use std::net::Ipv4Addr;
 use shoal_control::membership::view::Health;
 use shoal_control::state::store::Store;
 use shoal_control::task::ContainerPlan;
-use shoal_protocol::lease::LeaseId;
+use shoal_protocol::peer::lease::LeaseId;
 use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::UpdateOrder;
 use shoal_protocol::{Key, NodeId, ObjectId, ServiceId, TaskId, Time};

@@ -8,9 +8,9 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 use shoal_control::core::RequestId;
-use shoal_protocol::lease::LeaseId;
+use shoal_protocol::credentials::token::Role;
+use shoal_protocol::peer::lease::LeaseId;
 use shoal_protocol::spec::Availability;
-use shoal_protocol::token::Role;
 use shoal_protocol::write::Write;
 use shoal_protocol::{ObjectId, ServiceId};
 

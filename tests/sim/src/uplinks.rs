@@ -9,7 +9,7 @@ use rand::RngExt;
 use shoal_control::core::Event;
 use shoal_control::membership::dialer::DIAL_TIMEOUT;
 use shoal_control::membership::view::{PathSample, ProbeOutcome};
-use shoal_protocol::message::PeerMessage;
+use shoal_protocol::peer::message::PeerMessage;
 use shoal_protocol::{NodeId, Time, codec};
 
 use super::{Bottleneck, Sim};

@@ -3,14 +3,14 @@
 use anyhow::{Context, Result, ensure};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use shoal_protocol::address::{Demand, Shares};
-use shoal_protocol::lease::VoterSet;
-use shoal_protocol::lineage::Lineage;
-use shoal_protocol::message::PeerMessage;
+use shoal_protocol::credentials::tls::TlsRecord;
+use shoal_protocol::network::address::{Demand, Shares};
 use shoal_protocol::object::Object;
+use shoal_protocol::peer::lease::VoterSet;
+use shoal_protocol::peer::lineage::Lineage;
+use shoal_protocol::peer::message::PeerMessage;
 use shoal_protocol::record::{SlotName, Stamp};
 use shoal_protocol::stack::StackRecord;
-use shoal_protocol::tls::TlsRecord;
 use shoal_protocol::value::{
     Claim, ClusterObject, NodeObject, NodeStatus, Progress, RequestLog, SCHEMA, ServiceObject,
     Slot, TaskReport, TemplateRef, Value,

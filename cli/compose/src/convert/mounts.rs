@@ -6,7 +6,7 @@ use shoal_protocol::spec::Mount;
 use shoal_protocol::spec::mount::{
     BindOptions, MountKind, TmpfsOptions, VolumeDriver, VolumeOptions, clean_path,
 };
-use shoal_protocol::units::Bytes;
+use shoal_protocol::text::units::Bytes;
 
 use super::{Context, undefined};
 use crate::budget::VALUE_BYTES;

@@ -2,7 +2,7 @@
 //! other container settings. `deploy` takes precedence.
 
 use shoal_protocol::spec::{GenericResource, Limits, Maybe, Reservations, Resources};
-use shoal_protocol::units::NanoCpus;
+use shoal_protocol::text::units::NanoCpus;
 
 use crate::error::Fault;
 use crate::model::Service;

@@ -1,7 +1,7 @@
 //! Values that are strings in the merged tree, because `stack config` prints them that way.
 
 use serde::Deserialize;
-use shoal_protocol::units::{Nanos, UnitError};
+use shoal_protocol::text::units::{Nanos, UnitError};
 
 #[derive(Debug, Clone, Copy, Default, Deserialize)]
 #[serde(try_from = "String")]

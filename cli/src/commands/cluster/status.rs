@@ -4,9 +4,9 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use shoal_protocol::docker_api::{NodeDisk, ReleaseStatus};
-use shoal_protocol::natural_sort::sort_by_name;
 use shoal_protocol::status::{NodeReport, StatusReport, UnderReplicatedService};
-use shoal_protocol::units::human_size;
+use shoal_protocol::text::natural_sort::sort_by_name;
+use shoal_protocol::text::units::human_size;
 
 use super::node_loss;
 use crate::client::Client;

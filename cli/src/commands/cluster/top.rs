@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use shoal_protocol::units::Nanos;
+use shoal_protocol::text::units::Nanos;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc::{self, Receiver};
 use tokio::sync::watch::Sender;

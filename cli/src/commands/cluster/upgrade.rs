@@ -4,7 +4,7 @@ use clap::Subcommand;
 use serde_json::{Value, json};
 use shoal_protocol::Level;
 use shoal_protocol::docker_api::{NodeVersion, Upgrade};
-use shoal_protocol::natural_sort::sort_by_name;
+use shoal_protocol::text::natural_sort::sort_by_name;
 
 use crate::client::Client;
 use crate::error::{CliError, decode_error};

@@ -1,6 +1,6 @@
 //! `shoal attach`: `docker attach` for the tasks of all nodes.
 
-use shoal_protocol::detach_keys::DetachKeys;
+use shoal_protocol::text::detach_keys::DetachKeys;
 
 use crate::attach::AttachedTask;
 use crate::client::Client;

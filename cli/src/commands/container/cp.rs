@@ -9,7 +9,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use hyper::Method;
 use serde::Deserialize;
-use shoal_protocol::units::human_size;
+use shoal_protocol::text::units::human_size;
 
 use self::destination::{Destination, Kind, base_name};
 use crate::client::{Client, escape};

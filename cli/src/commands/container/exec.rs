@@ -1,7 +1,7 @@
 //! `shoal exec`: `docker exec` for the tasks of all nodes. Source: docker/cli, `cli/command/container/exec.go`.
 
 use serde_json::{Value, json};
-use shoal_protocol::detach_keys::DetachKeys;
+use shoal_protocol::text::detach_keys::DetachKeys;
 
 use crate::client::{Client, escape};
 use crate::error::CliError;

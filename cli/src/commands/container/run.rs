@@ -3,12 +3,12 @@
 use std::time::Instant;
 
 use shoal_compose::NAMESPACE_LABEL;
-use shoal_protocol::detach_keys::DetachKeys;
 use shoal_protocol::docker_api::{Created, Service, Task};
 use shoal_protocol::spec::container::{AWAIT_CLIENT, STDIN_ONCE};
 use shoal_protocol::spec::node_loss::{ON_NODE_LOSS, WAIT};
 use shoal_protocol::spec::volume_sharing::{PER_REPLICA, VOLUMES};
 use shoal_protocol::spec::{Mode, ReplicatedJob, RestartCondition, ServiceSpec};
+use shoal_protocol::text::detach_keys::DetachKeys;
 use shoal_protocol::{Kind, TaskState};
 
 use crate::attach::{self, AttachedTask, Outcome, POLL_INTERVAL};

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use serde::Serialize;
 use shoal_protocol::docker_api::{NodeUsage, TaskUsage};
-use shoal_protocol::natural_sort::Natural;
-use shoal_protocol::units::{bytes_size, human_size};
+use shoal_protocol::text::natural_sort::Natural;
+use shoal_protocol::text::units::{bytes_size, human_size};
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::client::Client;

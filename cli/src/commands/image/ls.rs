@@ -6,8 +6,8 @@ use futures::{StreamExt, stream};
 use serde::Serialize;
 use serde_json::Value;
 use shoal_protocol::docker_api::{Image, Node, NodeState};
-use shoal_protocol::natural_sort::sort_by_name;
-use shoal_protocol::units::human_size;
+use shoal_protocol::text::natural_sort::sort_by_name;
+use shoal_protocol::text::units::human_size;
 
 use crate::client::{Client, escape};
 use crate::error::CliError;

@@ -2,7 +2,7 @@
 
 use serde::Deserialize;
 use serde_json::json;
-use shoal_protocol::units::human_size;
+use shoal_protocol::text::units::human_size;
 
 use crate::client::Client;
 use crate::error::CliError;

@@ -5,7 +5,7 @@ use std::io::{IsTerminal, stderr};
 
 use serde_json::Value;
 use shoal_protocol::image::Reference;
-use shoal_protocol::units::human_size;
+use shoal_protocol::text::units::human_size;
 
 use crate::client::{Client, escape};
 use crate::error::{CliError, decode_error};

@@ -3,10 +3,10 @@
 use std::net::{IpAddr, SocketAddr};
 
 use serde_json::Value;
+use shoal_protocol::credentials::token::Role;
 use shoal_protocol::docker_api::{Info, KnownVolume, Node, NodeState};
 use shoal_protocol::json::variant_name;
 use shoal_protocol::spec::cluster::JoinRequest;
-use shoal_protocol::token::Role;
 
 use super::cluster::Cluster;
 use super::host::Host;

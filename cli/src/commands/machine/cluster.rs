@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use shoal_protocol::credentials::token::Role;
 use shoal_protocol::docker_api::{Info, Node, Swarm, Upgrade};
 use shoal_protocol::level::Level;
-use shoal_protocol::token::Role;
 
 use crate::client::{Client, Remote, SOCKET_DEFAULT, Target};
 use crate::context::{ContextStore, KnownMachine};

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use shoal_protocol::level::Level;
-use shoal_protocol::units::human_size;
+use shoal_protocol::text::units::human_size;
 
 use super::facts::Facts;
 use super::firewall::{Opening, Sources};

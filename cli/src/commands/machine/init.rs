@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use shoal_protocol::docker_api::{Info, LocalNodeState, Swarm};
+use shoal_protocol::network::subnet::Subnet;
 use shoal_protocol::object::network::POOL_PREFIX;
 use shoal_protocol::spec::cluster::InitRequest;
-use shoal_protocol::subnet::Subnet;
 
 use super::add;
 use super::firewall::Sources;

@@ -3,9 +3,9 @@
 //! A machine forgets its node ID when it leaves. The context still has the ID, so a second run can finish the removal.
 
 use serde_json::Value;
+use shoal_protocol::credentials::token::Role;
 use shoal_protocol::docker_api::{Info, Node, NodeState};
 use shoal_protocol::status::StatusReport;
-use shoal_protocol::token::Role;
 
 use super::cluster::Cluster;
 use super::host::Host;

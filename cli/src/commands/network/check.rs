@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 use shoal_protocol::docker_api::{NodeReachability, TaskReachability};
-use shoal_protocol::natural_sort::{Natural, sort_by_name};
+use shoal_protocol::text::natural_sort::{Natural, sort_by_name};
 
 use crate::client::{Client, escape};
 use crate::error::{CliError, decode_error};

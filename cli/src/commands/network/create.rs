@@ -5,9 +5,9 @@ use std::net::IpAddr;
 use std::str::FromStr;
 
 use shoal_protocol::docker_api::NetworkCreated;
-use shoal_protocol::ipv6::Ipv6Subnet;
+use shoal_protocol::network::ipv6::Ipv6Subnet;
+use shoal_protocol::network::subnet::Subnet;
 use shoal_protocol::object::network::{Ipam, IpamConfig, NetworkRequest};
-use shoal_protocol::subnet::Subnet;
 
 use crate::client::Client;
 use crate::error::CliError;

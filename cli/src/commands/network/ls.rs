@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 use shoal_protocol::docker_api::Network;
-use shoal_protocol::natural_sort::sort_by_name;
+use shoal_protocol::text::natural_sort::sort_by_name;
 
 use crate::client::Client;
 use crate::error::CliError;

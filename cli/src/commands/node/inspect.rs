@@ -7,7 +7,7 @@ use serde_json::Value;
 use shoal_protocol::docker_api::Node;
 use shoal_protocol::json::{read_value, variant_name};
 use shoal_protocol::status::{LinkReport, StatusReport};
-use shoal_protocol::units::{bytes_size, cpus, go_duration};
+use shoal_protocol::text::units::{bytes_size, cpus, go_duration};
 
 use crate::client::{Client, escape};
 use crate::commands::for_each;

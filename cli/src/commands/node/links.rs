@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 use shoal_protocol::NodeId;
 use shoal_protocol::docker_api::{NodeLinks, PeerLink};
-use shoal_protocol::natural_sort::Natural;
+use shoal_protocol::text::natural_sort::Natural;
 
 use crate::client::Client;
 use crate::error::CliError;

@@ -1,7 +1,7 @@
 //! The command `shoal node rm`.
 
+use shoal_protocol::credentials::token::Role;
 use shoal_protocol::docker_api::Node;
-use shoal_protocol::token::Role;
 
 use crate::client::{Client, escape};
 use crate::commands::for_each;

@@ -1,7 +1,7 @@
 //! The commands `shoal node promote` and `shoal node demote`.
 
+use shoal_protocol::credentials::token::Role;
 use shoal_protocol::json::variant_name;
-use shoal_protocol::token::Role;
 
 use crate::client::Client;
 use crate::commands::swarm::cluster_secret;

@@ -2,10 +2,10 @@
 
 use std::time::{Duration, Instant};
 
+use shoal_protocol::credentials::token::Role;
 use shoal_protocol::docker_api::{KnownVolume, Node, Service, Task};
 use shoal_protocol::spec::Availability;
 use shoal_protocol::spec::image_volumes::keeper;
-use shoal_protocol::token::Role;
 
 use crate::client::Client;
 use crate::commands::{node, tasks};

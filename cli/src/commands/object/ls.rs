@@ -3,7 +3,7 @@
 use serde::Serialize;
 use shoal_protocol::Kind;
 use shoal_protocol::docker_api::File;
-use shoal_protocol::natural_sort::sort_by_name;
+use shoal_protocol::text::natural_sort::sort_by_name;
 
 use super::path;
 use crate::client::Client;

@@ -3,7 +3,7 @@
 use std::io::{self, IsTerminal, Read, stdin};
 
 use serde::Deserialize;
-use shoal_protocol::registry_auth::RegistryAuth;
+use shoal_protocol::credentials::registry_auth::RegistryAuth;
 
 use crate::client::Client;
 use crate::error::CliError;

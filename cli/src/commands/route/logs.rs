@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use shoal_protocol::WallTime;
 use shoal_protocol::http::{NodeRequests, RouteRequest, labels};
-use shoal_protocol::units::Nanos;
+use shoal_protocol::text::units::Nanos;
 
 use super::ls;
 use crate::client::{Client, escape};

@@ -11,7 +11,7 @@ use shoal_protocol::spec::{
     ContainerSpec, Healthcheck, LogDriver, ModeKind, Placement, PortConfig, Reservations,
     Resources, UpdateConfig,
 };
-use shoal_protocol::units::{bytes_size, cpus, go_duration};
+use shoal_protocol::text::units::{bytes_size, cpus, go_duration};
 
 use crate::client::{Client, escape};
 use crate::commands::for_each;

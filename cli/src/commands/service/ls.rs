@@ -2,8 +2,8 @@
 
 use serde::Serialize;
 use shoal_protocol::docker_api::Service;
-use shoal_protocol::natural_sort::sort_by_name;
 use shoal_protocol::spec::{ModeKind, PublishMode};
+use shoal_protocol::text::natural_sort::sort_by_name;
 
 use crate::client::Client;
 use crate::commands::tasks::image_name;

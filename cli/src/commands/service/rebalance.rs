@@ -1,8 +1,8 @@
 //! The command `shoal service rebalance`.
 
 use shoal_protocol::docker_api::{PlannedMove, RebalanceStatus, Service};
-use shoal_protocol::natural_sort::sort_by_name;
 use shoal_protocol::spec::ModeKind;
+use shoal_protocol::text::natural_sort::sort_by_name;
 
 use super::WaitArgs;
 use crate::client::{Client, escape};

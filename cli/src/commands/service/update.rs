@@ -3,7 +3,7 @@
 use shoal_protocol::Kind;
 use shoal_protocol::docker_api::{Service, Updated};
 use shoal_protocol::spec::{PortConfig, ServiceSpec};
-use shoal_protocol::words::{self, Dialect};
+use shoal_protocol::text::words::{self, Dialect};
 
 use crate::client::{Client, escape};
 use crate::commands::service::{WaitArgs, check_schedule, warn_of_split_volumes};

@@ -6,7 +6,7 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use shoal_protocol::units::{Nanos, UnitError};
+use shoal_protocol::text::units::{Nanos, UnitError};
 use shoal_protocol::{Kind, Level};
 
 use super::build::Images;

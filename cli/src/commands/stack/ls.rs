@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 use shoal_compose::NAMESPACE_LABEL;
 use shoal_protocol::docker_api::Service;
-use shoal_protocol::natural_sort::sort_by_name;
+use shoal_protocol::text::natural_sort::sort_by_name;
 
 use crate::client::Client;
 use crate::error::CliError;

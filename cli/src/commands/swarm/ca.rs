@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
 use shoal_protocol::docker_api::{Node, Swarm};
-use shoal_protocol::units::Nanos;
+use shoal_protocol::text::units::Nanos;
 
 use crate::client::Client;
 use crate::error::CliError;

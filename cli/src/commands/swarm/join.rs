@@ -38,7 +38,10 @@ pub(crate) async fn run(client: &Client, args: JoinArgs) -> Result<(), CliError>
         .iter()
         .map(|address| with_port(address))
         .collect();
-    let token_error = args.token.parse::<shoal_protocol::token::JoinToken>().err();
+    let token_error = args
+        .token
+        .parse::<shoal_protocol::credentials::token::JoinToken>()
+        .err();
     let request = JoinRequest {
         listen_addr: args.listen_addr.unwrap_or_default(),
         advertise_addr: args.advertise_addr.unwrap_or_default(),

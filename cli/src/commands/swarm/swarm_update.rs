@@ -4,7 +4,7 @@ use shoal_protocol::Level;
 use shoal_protocol::docker_api::Swarm;
 use shoal_protocol::spec::cluster::{ClusterSpec, Dispatcher};
 use shoal_protocol::spec::node_loss::{RESCHEDULE, WAIT};
-use shoal_protocol::units::Nanos;
+use shoal_protocol::text::units::Nanos;
 
 use super::unlock_key;
 use crate::client::Client;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
 use shoal_protocol::spec::mount::COPY_SUFFIX;
-use shoal_protocol::units::human_size;
+use shoal_protocol::text::units::human_size;
 
 use super::mv::wait_for_transfers;
 use super::{owning_node, path};

@@ -2,8 +2,8 @@
 
 use serde::Serialize;
 use shoal_protocol::docker_api::{NodeVolume, NodeVolumes, Service, age_text};
-use shoal_protocol::natural_sort::sort_by_name;
-use shoal_protocol::units::human_size;
+use shoal_protocol::text::natural_sort::sort_by_name;
+use shoal_protocol::text::units::human_size;
 
 use super::{list_on_all_nodes, replace};
 use crate::client::Client;

@@ -8,7 +8,7 @@ use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 use serde::Serialize;
 use serde_json::json;
 use shoal_protocol::docker_api::{MoveProgress, MoveStage};
-use shoal_protocol::units::human_size;
+use shoal_protocol::text::units::human_size;
 
 use crate::client::{Client, escape};
 use crate::error::CliError;

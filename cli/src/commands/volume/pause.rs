@@ -5,7 +5,7 @@ use std::time::Duration;
 use shoal_protocol::docker_api::{KnownVolume, PauseEstimate};
 use shoal_protocol::spec::ServiceSpec;
 use shoal_protocol::spec::standby::MAX_PAUSE;
-use shoal_protocol::units::human_size;
+use shoal_protocol::text::units::human_size;
 
 use super::path;
 use crate::client::Client;

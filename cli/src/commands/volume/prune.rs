@@ -1,7 +1,7 @@
 //! `shoal volume prune`.
 
 use shoal_protocol::docker_api::{NodeVolume, NodeVolumes};
-use shoal_protocol::units::human_size;
+use shoal_protocol::text::units::human_size;
 
 use super::{list_on_all_nodes, path, replace};
 use crate::client::Client;

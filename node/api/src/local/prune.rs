@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use shoal_containers::driver::DriverError;
 use shoal_containers::driver::inventory::ImageDetails;
 use shoal_protocol::WallTime;
-use shoal_protocol::units::Nanos;
+use shoal_protocol::text::units::Nanos;
 
 use super::disk_usage::layer_sizes;
 use super::images::delete_response;

@@ -13,8 +13,8 @@ use serde_json::{Value, json};
 use shoal_containers::driver::images::RegistryError;
 use shoal_identity::Purpose;
 use shoal_protocol::ServiceId;
+use shoal_protocol::credentials::registry_auth::{HEADER_CHARS_MAX, RegistryAuth};
 use shoal_protocol::object::Sealed;
-use shoal_protocol::registry_auth::{HEADER_CHARS_MAX, RegistryAuth};
 use zeroize::Zeroizing;
 
 use crate::server::query;

@@ -9,7 +9,7 @@ use shoal_containers::driver::inventory::{
     CheckInfo, ContainerHealth, ContainerInfo, ContainerState,
 };
 use shoal_control::task::health::HealthStatus;
-use shoal_protocol::ipv6::Ipv6Subnet;
+use shoal_protocol::network::ipv6::Ipv6Subnet;
 use shoal_protocol::spec::NodeNetwork;
 use shoal_protocol::spec::container::STDIN_ONCE;
 use shoal_protocol::spec::mount::{Mount, MountKind};

@@ -7,10 +7,10 @@ use shoal_containers::driver::container_manager::LocalNetwork;
 use shoal_protocol::docker_api::{
     Network, NetworkContainer, NetworkPeer, NetworkService, NetworkTask,
 };
-use shoal_protocol::ipv6::Ipv6Subnet;
+use shoal_protocol::network::ipv6::Ipv6Subnet;
+use shoal_protocol::network::subnet::Subnet;
 use shoal_protocol::object::network::{Block, Ipam, IpamConfig, NetworkRequest, NetworkState};
 use shoal_protocol::spec::NodeNetwork;
-use shoal_protocol::subnet::Subnet;
 use shoal_protocol::{ObjectId, TaskState, WallTime, codec};
 
 use super::string_or_empty;

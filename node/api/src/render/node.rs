@@ -1,12 +1,12 @@
 //! Nodes in the format of Docker's API.
 
 use shoal_control::status::findings::one_line;
+use shoal_protocol::credentials::token::Role;
 use shoal_protocol::docker_api::{
     self, Description, EngineDescription, ManagerStatus, Node, NodeStatus, Plugin, Reachability,
     TlsInfo, Version,
 };
 use shoal_protocol::spec::{Platform, Reservations};
-use shoal_protocol::token::Role;
 
 use super::string_or_empty;
 use crate::snapshot::{NodeState, NodeView};

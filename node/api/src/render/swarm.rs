@@ -1,10 +1,10 @@
 //! The cluster, the daemon and its version, in the format of Docker's API.
 
 use serde_json::{Value, json};
+use shoal_protocol::credentials::token::Role;
 use shoal_protocol::docker_api::{JoinTokens, LocalNodeState, Peer, Swarm, SwarmInfo, Version};
 use shoal_protocol::settings::ClusterSettings;
 use shoal_protocol::spec::cluster::{ClusterSpec, NAME};
-use shoal_protocol::token::Role;
 use shoal_protocol::value::{ClusterObject, NodeStatus};
 
 use super::{string_or_empty, tls_info};

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use axum::http::Extensions;
 use shoal_control::network::connections::client_key;
 use shoal_protocol::NodeId;
-use shoal_protocol::token::Role;
+use shoal_protocol::credentials::token::Role;
 use shoal_semaphore::Source;
 
 /// The sender of a request. The listener adds it to the request's extensions.

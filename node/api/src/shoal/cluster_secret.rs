@@ -4,7 +4,7 @@ use axum::Json;
 use axum::extract::State;
 use serde_json::{Value, json};
 use shoal_protocol::Level;
-use shoal_protocol::token::Role;
+use shoal_protocol::credentials::token::Role;
 
 use crate::snapshot::SnapshotQuery;
 use crate::{Api, ApiError, ClusterUpdate};

@@ -7,8 +7,8 @@ use axum::{Extension, Json};
 use futures::future::join_all;
 use serde::Deserialize;
 use serde_json::Value;
+use shoal_protocol::credentials::registry_auth::RegistryAuth;
 use shoal_protocol::image::Reference;
-use shoal_protocol::registry_auth::RegistryAuth;
 use shoal_protocol::{Level, NodeId, ServiceId};
 
 use crate::server::caller::FromPeer;

@@ -6,11 +6,11 @@ use std::net::Ipv4Addr;
 use shoal_control::network::overlay::plan::virtual_addresses;
 use shoal_control::scheduling::orchestrator::is_complete;
 use shoal_control::state::store::Store;
+use shoal_protocol::credentials::token::Role;
 use shoal_protocol::docker_api::VirtualIp;
 use shoal_protocol::object::{Kind, ObjectHead, network};
 use shoal_protocol::record::{Key, SlotName};
 use shoal_protocol::spec::{ModeKind, ServiceSpec};
-use shoal_protocol::token::Role;
 use shoal_protocol::value::{Restarts, ServiceObject, Slot, SlotTask, TaskReport};
 use shoal_protocol::{NodeId, ObjectId, ServiceId, TaskState, codec};
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use shoal_control::membership::renewal::Validity;
 use shoal_control::status::findings::{Findings, Problem, one_line};
-use shoal_protocol::lease::{LeaseId, VoterSet};
+use shoal_protocol::peer::lease::{LeaseId, VoterSet};
 use shoal_protocol::status::{LeaseReport, LinkReport, NodeReport, StatusReport};
 use shoal_protocol::value::{NodeStatus, UnfitnessKind};
 use shoal_protocol::{ClusterId, Level, NodeId, WallTime};

@@ -5,8 +5,8 @@ use axum::extract::State;
 use axum::http::{HeaderMap, HeaderValue};
 use serde_json::{Value, json};
 use shoal_containers::driver::inventory::ContainerState;
+use shoal_protocol::credentials::token::Role;
 use shoal_protocol::docker_api::LocalNodeState;
-use shoal_protocol::token::Role;
 
 use crate::error::LOCKED;
 use crate::server::api_version::max_version;

@@ -18,8 +18,8 @@ use shoal_containers::driver::volumes::{
 };
 use shoal_control::task::ContainerPlan;
 use shoal_control::task::health::HealthStatus;
+use shoal_protocol::credentials::registry_auth::RegistryAuth;
 use shoal_protocol::image::Reference;
-use shoal_protocol::registry_auth::RegistryAuth;
 use shoal_protocol::spec::mount::MountKind;
 use shoal_protocol::spec::templates::TaskContext;
 use shoal_protocol::spec::{ContainerSpec, Limits, Mount, NodeNetwork, PublishMode};

@@ -15,8 +15,8 @@ use bytes::{Bytes, BytesMut};
 use futures::stream::{self, StreamExt, TryStreamExt};
 use shoal_images::sum_progress;
 use shoal_protocol::WallTime;
+use shoal_protocol::credentials::registry_auth::RegistryAuth;
 use shoal_protocol::image::{Reference, UNPACK_ERROR};
-use shoal_protocol::registry_auth::RegistryAuth;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::sync::mpsc;
 

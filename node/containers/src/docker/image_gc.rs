@@ -13,8 +13,8 @@ use shoal_control::storage::images::{
     DiskSpace, GcPolicy, Usage, Wanted, digest_of, mark_needed, next_to_remove,
 };
 use shoal_fs::{read_json, swap_json_durably};
+use shoal_protocol::credentials::registry_auth::RegistryAuth;
 use shoal_protocol::image::{Reference, is_built};
-use shoal_protocol::registry_auth::RegistryAuth;
 
 use super::{DockerDriver, failed, image, status};
 use crate::clock::wall_now;

@@ -18,8 +18,8 @@ use shoal_control::task::ContainerPlan;
 use shoal_control::task::plan::{LABEL_CLUSTER, LABEL_NETWORK};
 use shoal_network::kernel;
 use shoal_network::overlay::{Egress, bridge_name, ipv6_of};
+use shoal_protocol::network::subnet::Subnet;
 use shoal_protocol::spec::NodeNetwork;
-use shoal_protocol::subnet::Subnet;
 use shoal_protocol::{ObjectId, TaskId};
 use tokio::net::UnixStream;
 

@@ -16,11 +16,11 @@ use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use shoal_control::network::overlay::Attachment;
+use shoal_protocol::network::subnet::Subnet;
 use shoal_protocol::object::network::{Block, NetworkRequest};
 use shoal_protocol::spec::{
     ContainerSpec, Limits, LogDriver, NodeNetwork, PublishedPort, Transport,
 };
-use shoal_protocol::subnet::Subnet;
 use shoal_protocol::{ObjectId, TaskId, WallTime};
 
 use super::container_ops::{AttachOptions, Attached};

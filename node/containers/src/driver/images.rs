@@ -10,8 +10,8 @@ pub use shoal_images::registry::{
 pub use shoal_images::{
     LayerPeers, LayerStage, LayerState, NewImage, PullState, PushStep, platform_architecture,
 };
+use shoal_protocol::credentials::registry_auth::RegistryAuth;
 use shoal_protocol::image::Reference;
-use shoal_protocol::registry_auth::RegistryAuth;
 use shoal_protocol::{NodeId, TaskId};
 use tokio::sync::watch;
 

@@ -12,7 +12,7 @@ use shoal_control::task::health::HealthStatus;
 pub use shoal_images::ImageDetails;
 use shoal_images::registry::{RegistryError, Resolved};
 use shoal_protocol::WallTime;
-use shoal_protocol::registry_auth::RegistryAuth;
+use shoal_protocol::credentials::registry_auth::RegistryAuth;
 
 use super::DriverError;
 use super::container_manager::StandaloneRecord;

@@ -22,7 +22,7 @@ use shoal_control::core::AccessError;
 use shoal_control::task::{ContainerPlan, PlannedFile};
 use shoal_fs::{discard, remove_tree};
 use shoal_network::kernel::{RUNTIME_DIR, create_runtime_dir};
-use shoal_protocol::registry_auth::RegistryAuth;
+use shoal_protocol::credentials::registry_auth::RegistryAuth;
 use shoal_protocol::spec::Mount;
 use shoal_protocol::spec::mount::MountKind;
 use shoal_protocol::spec::sent_files::archive_of_part;

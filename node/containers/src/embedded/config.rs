@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use shoal_images::registry::RegistrySettings;
 use shoal_network::overlay::Overlay;
-use shoal_protocol::subnet::Subnet;
+use shoal_protocol::network::subnet::Subnet;
 use shoal_protocol::{ClusterId, NodeId};
 
 use super::bundle::Bundle;

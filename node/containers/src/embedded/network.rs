@@ -29,7 +29,7 @@ use shoal_network::kernel::{
     name_of_link,
 };
 use shoal_network::overlay::{Egress, Overlay, ipv6_of};
-use shoal_protocol::subnet::Subnet;
+use shoal_protocol::network::subnet::Subnet;
 use shoal_protocol::{NodeId, TaskId};
 use tokio::sync::Mutex;
 use tokio::task::JoinHandle;

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use shoal_images::registry::RegistrySettings;
 use shoal_images::{ARCHIVE_BYTES_MAX, ContainerUsage, ImageError, ImageStore, PullError, Puller};
 use shoal_protocol::TaskId;
-use shoal_protocol::registry_auth::RegistryAuth;
+use shoal_protocol::credentials::registry_auth::RegistryAuth;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::sync::{OnceCell, watch};
 

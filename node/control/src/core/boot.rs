@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use shoal_protocol::catalog::HistoryReport;
+use shoal_protocol::credentials::token::RoleGrant;
+use shoal_protocol::peer::catalog::HistoryReport;
 use shoal_protocol::record::Record;
-use shoal_protocol::token::RoleGrant;
 use shoal_protocol::value::NodeStatus;
 use shoal_protocol::{ClusterId, NodeId};
 

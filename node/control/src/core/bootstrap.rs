@@ -1,10 +1,10 @@
 //! Creates the replicated state of a new cluster.
 
 use shoal_protocol::codec::CodecError;
-use shoal_protocol::lease::VoterSet;
+use shoal_protocol::credentials::token::Role;
+use shoal_protocol::peer::lease::VoterSet;
 use shoal_protocol::record::Record;
 use shoal_protocol::spec::{Availability, NodeSpec};
-use shoal_protocol::token::Role;
 use shoal_protocol::value::{ClusterObject, NodeObject, SCHEMA, Value};
 use shoal_protocol::{Key, Level, NodeId, Stamp, WallTime};
 

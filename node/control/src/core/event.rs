@@ -5,12 +5,12 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_protocol::catalog::HistoryReport;
-use shoal_protocol::lease::LeaseMessage;
-use shoal_protocol::message::PeerMessage;
+use shoal_protocol::credentials::token::{Role, RoleGrant};
+use shoal_protocol::peer::catalog::HistoryReport;
+use shoal_protocol::peer::lease::LeaseMessage;
+use shoal_protocol::peer::message::PeerMessage;
 use shoal_protocol::record::Record;
 use shoal_protocol::spec::PublishedPort;
-use shoal_protocol::token::{Role, RoleGrant};
 use shoal_protocol::value::{NodeStatus, Unfitness};
 use shoal_protocol::write::{Write, WriteError, Written};
 use shoal_protocol::{Key, Level, NodeId, ObjectId, ServiceId, TaskId};

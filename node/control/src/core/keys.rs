@@ -10,8 +10,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::time::Duration;
 
-use shoal_protocol::lease::LeaseId;
-use shoal_protocol::token::Role;
+use shoal_protocol::credentials::token::Role;
+use shoal_protocol::peer::lease::LeaseId;
 use shoal_protocol::value::{ClusterObject, ServiceObject};
 use shoal_protocol::write::{Write, WriteError};
 use shoal_protocol::{Key, Kind, NodeId, Now, Time};

@@ -6,8 +6,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use shoal_protocol::lease::{LeaseId, SetVersion, VoterSet};
-use shoal_protocol::token::Role;
+use shoal_protocol::credentials::token::Role;
+use shoal_protocol::peer::lease::{LeaseId, SetVersion, VoterSet};
 use shoal_protocol::write::Write;
 use shoal_protocol::{NodeId, Stamp, Time};
 

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use shoal_protocol::catalog::{Ballot, HistoryReport};
-use shoal_protocol::lease::SetVersion;
-use shoal_protocol::message::{PeerMessage, RECORDS_MAX, SyncMessage};
+use shoal_protocol::credentials::token::{Role, RoleGrant};
+use shoal_protocol::peer::catalog::{Ballot, HistoryReport};
+use shoal_protocol::peer::lease::SetVersion;
+use shoal_protocol::peer::message::{PeerMessage, RECORDS_MAX, SyncMessage};
 use shoal_protocol::record::Record;
-use shoal_protocol::token::{Role, RoleGrant};
 use shoal_protocol::{Key, NodeId, Stamp, Time};
 
 use super::diagnostics::DiskErrors;

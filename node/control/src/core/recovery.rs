@@ -5,10 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use shoal_protocol::catalog::{HistoryReport, Position};
 use shoal_protocol::codec::CodecError;
-use shoal_protocol::lease::{LeaseId, VoterSet};
-use shoal_protocol::lineage::Lineage;
+use shoal_protocol::peer::catalog::{HistoryReport, Position};
+use shoal_protocol::peer::lease::{LeaseId, VoterSet};
+use shoal_protocol::peer::lineage::Lineage;
 use shoal_protocol::record::Record;
 use shoal_protocol::spec::Availability;
 use shoal_protocol::value::Value;

@@ -4,10 +4,10 @@
 
 use std::collections::BTreeSet;
 
-use shoal_protocol::lease::LeaseId;
+use shoal_protocol::credentials::tls::TLS_TAG;
+use shoal_protocol::peer::lease::LeaseId;
 use shoal_protocol::record::SlotName;
 use shoal_protocol::stack::STACK_TAG;
-use shoal_protocol::tls::TLS_TAG;
 use shoal_protocol::{Key, NodeId, ServiceId};
 
 use crate::lease::Renewals;
@@ -155,8 +155,8 @@ impl ChangeFeed {
 mod tests {
     use std::time::Duration;
 
-    use shoal_protocol::message::{PeerMessage, SyncMessage};
-    use shoal_protocol::token::{Role, RoleGrant};
+    use shoal_protocol::credentials::token::{Role, RoleGrant};
+    use shoal_protocol::peer::message::{PeerMessage, SyncMessage};
     use shoal_protocol::value::{NodeStatus, Value};
     use shoal_protocol::write::Write;
     use shoal_protocol::{Stamp, WallTime};

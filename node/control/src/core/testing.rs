@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use shoal_protocol::credentials::token::{Role, RoleGrant};
 use shoal_protocol::spec::Availability;
-use shoal_protocol::token::{Role, RoleGrant};
 use shoal_protocol::value::{ClusterObject, NodeStatus};
 use shoal_protocol::write::{WriteError, Written};
 use shoal_protocol::{ClusterId, Key, NodeId, Now, Time, WallTime};

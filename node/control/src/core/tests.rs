@@ -1,7 +1,7 @@
 //! Tests of several parts together, through the events and actions of a node.
 
-use shoal_protocol::message::PeerMessage;
-use shoal_protocol::token::{Role, RoleGrant};
+use shoal_protocol::credentials::token::{Role, RoleGrant};
+use shoal_protocol::peer::message::PeerMessage;
 use shoal_protocol::value::NodeStatus;
 use shoal_protocol::{NodeId, Time};
 

@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use shoal_protocol::lease::{Answer, ExpiringLease, LeaseId, LeaseMessage, LeaseRequest, Release};
+use shoal_protocol::peer::lease::{
+    Answer, ExpiringLease, LeaseId, LeaseMessage, LeaseRequest, Release,
+};
 use shoal_protocol::{NodeId, Time};
 use tracing::debug;
 

@@ -1,7 +1,7 @@
 //! Suspends and restores a voter's vote after a disk rollback, as `stale_state/disk_trust.rs` describes.
 
 use shoal_protocol::Time;
-use shoal_protocol::lease::Ballot;
+use shoal_protocol::peer::lease::Ballot;
 
 use super::Leases;
 pub use crate::state::stale_state::disk_trust::DiskTrust;

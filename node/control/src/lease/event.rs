@@ -1,7 +1,7 @@
 //! The inputs and outputs of the lease state machine.
 
 use shoal_protocol::NodeId;
-use shoal_protocol::lease::{LeaseId, LeaseMessage, SetVersion, VoterSet};
+use shoal_protocol::peer::lease::{LeaseId, LeaseMessage, SetVersion, VoterSet};
 
 use super::{DiskTrust, Durable};
 

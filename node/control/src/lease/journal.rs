@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use serde::{Deserialize, Serialize};
 use shoal_protocol::NodeId;
-use shoal_protocol::lease::{Ballot, LeaseId, LeaseMessage, SetVersion, VoterSet};
+use shoal_protocol::peer::lease::{Ballot, LeaseId, LeaseMessage, SetVersion, VoterSet};
 
 use super::voter::Granted;
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use shoal_protocol::NodeId;
-use shoal_protocol::lease::{LeaseId, VOTERS_MAX, VoterSet};
+use shoal_protocol::peer::lease::{LeaseId, VOTERS_MAX, VoterSet};
 
 /// Returns the number of `nodes` that rank before `me` as the holder of `lease`.
 pub(super) fn rank(lease: LeaseId, me: NodeId, nodes: &[NodeId]) -> usize {

@@ -13,7 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use shoal_protocol::lease::{Ballot, Grant, LeaseId, LeaseMessage, SetVersion, VoterSet};
+use shoal_protocol::peer::lease::{Ballot, Grant, LeaseId, LeaseMessage, SetVersion, VoterSet};
 use shoal_protocol::{NodeId, Time};
 use tracing::debug;
 

@@ -6,7 +6,7 @@ mod simulation;
 
 use std::collections::BTreeSet;
 
-use shoal_protocol::lease::Grant;
+use shoal_protocol::peer::lease::Grant;
 
 use super::*;
 use rank::{preferred_holder, rank};
@@ -466,7 +466,7 @@ fn resume_change(other_accepts: bool) -> VoterSet {
     let mut leases = Leases::new(me, durable.clone(), false, Time(0));
     leases.handle_event(Event::Persisted(1), Time(0));
     let next = durable.voters.successor([me]);
-    let ballot = shoal_protocol::lease::Ballot {
+    let ballot = shoal_protocol::peer::lease::Ballot {
         round: 1,
         node: other,
     };
@@ -598,7 +598,7 @@ fn a_promise_is_not_repeated_before_it_is_on_disk() {
 
 #[test]
 fn no_message_makes_a_node_panic() {
-    use shoal_protocol::lease::Ballot;
+    use shoal_protocol::peer::lease::Ballot;
     let me = id(1);
     let other = id(2);
     let max = u64::MAX;

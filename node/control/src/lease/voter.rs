@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use shoal_protocol::lease::{Grant, LeaseId};
+use shoal_protocol::peer::lease::{Grant, LeaseId};
 use shoal_protocol::{NodeId, Time};
 
 use super::{GRANT_DURATION, HOLD_DURATION};

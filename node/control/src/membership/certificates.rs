@@ -15,7 +15,7 @@
 
 use std::collections::BTreeMap;
 
-use shoal_protocol::token::Role;
+use shoal_protocol::credentials::token::Role;
 use shoal_protocol::{NodeId, WallTime};
 
 /// The root that signed a certificate.

@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use shoal_protocol::lease::VoterSet;
+use shoal_protocol::peer::lease::VoterSet;
 use shoal_protocol::spec::data_class::{DataClass, Event};
 use shoal_protocol::spec::{ModeKind, OnNodeLoss, ServiceSpec};
 use shoal_protocol::value::{Unfitness, UnfitnessKind};

@@ -29,7 +29,7 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use shoal_protocol::message::Absence;
+use shoal_protocol::peer::message::Absence;
 use shoal_protocol::{NodeId, Time};
 use tracing::debug;
 

@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use serde::{Deserialize, Serialize};
-use shoal_protocol::address::Share;
-use shoal_protocol::ipv6::Ipv6Subnet;
-use shoal_protocol::subnet::Subnet;
+use shoal_protocol::network::address::Share;
+use shoal_protocol::network::ipv6::Ipv6Subnet;
+use shoal_protocol::network::subnet::Subnet;
 use shoal_protocol::{NodeId, ObjectId, TaskId};
 
 /// Prefix of the name that resolves to all tasks of a service, instead of its virtual address. Source: Docker.

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use shoal_protocol::NodeId;
+use shoal_protocol::credentials::token::Role;
 use shoal_protocol::docker_api::TaskBlocker;
 use shoal_protocol::spec::constraint::ConstraintKey;
 use shoal_protocol::spec::{Availability, Constraint, Platform, PortConfig};
-use shoal_protocol::token::Role;
 
 use super::{Node, Request};
 

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use shoal_protocol::docker_api::{LossReason, NodeLoss, ServiceLoss};
-use shoal_protocol::lease::VoterSet;
+use shoal_protocol::peer::lease::VoterSet;
 use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::data_class::{DataClass, Event};
 use shoal_protocol::spec::{OnNodeLoss, ServiceSpec};

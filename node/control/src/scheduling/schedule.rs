@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use shoal_protocol::spec::ServiceSpec;
 use shoal_protocol::spec::schedule::{SCHEDULE, Schedule, TIMEOUT, Trigger, trigger_of};
-use shoal_protocol::units::go_duration;
+use shoal_protocol::text::units::go_duration;
 use shoal_protocol::value::{Rewind, Run, RunFailure, Runs};
 use shoal_protocol::{NodeId, ServiceId, TaskId, WallTime};
 

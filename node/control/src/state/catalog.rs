@@ -14,8 +14,8 @@
 
 use std::collections::VecDeque;
 
-use shoal_protocol::catalog::{HistoryReport, Position, Proposal};
-use shoal_protocol::message::AppendError;
+use shoal_protocol::peer::catalog::{HistoryReport, Position, Proposal};
+use shoal_protocol::peer::message::AppendError;
 use shoal_protocol::record::Record;
 
 mod takeover;

@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 
-use shoal_protocol::lease::VoterSet;
+use shoal_protocol::peer::lease::VoterSet;
 use shoal_protocol::time::human_duration;
 use shoal_protocol::{NodeId, Now, Time, WallTime};
 

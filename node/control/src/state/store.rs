@@ -16,7 +16,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_protocol::codec::CodecError;
-use shoal_protocol::message::BUCKETS;
+use shoal_protocol::peer::message::BUCKETS;
 use shoal_protocol::record::{
     BODY_BYTES_MAX, Key, Record, SCHEMA_COLLECTED, STATUS_TAGS, SlotName, Stamp,
 };

@@ -11,7 +11,7 @@ use std::time::Duration;
 use shoal_protocol::docker_api::TaskBlocker;
 use shoal_protocol::docker_api::Unhealthy;
 use shoal_protocol::record::SlotName;
-use shoal_protocol::units::human_size;
+use shoal_protocol::text::units::human_size;
 use shoal_protocol::value::TaskReport;
 use shoal_protocol::{Now, ServiceId, TaskState, Time, WallTime};
 

@@ -8,7 +8,7 @@ use hyper::{Method, Request};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 use shoal_http::auth::{basic_header, sensitive_header};
-use shoal_protocol::registry_auth::RegistryAuth;
+use shoal_protocol::credentials::registry_auth::RegistryAuth;
 use zeroize::Zeroizing;
 
 /// Upper bound on the response of a token server in bytes; larger ones are refused.

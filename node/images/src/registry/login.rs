@@ -2,7 +2,7 @@
 
 use std::io;
 
-use shoal_protocol::registry_auth::RegistryAuth;
+use shoal_protocol::credentials::registry_auth::RegistryAuth;
 
 use super::{InsecureRegistry, RESOLVE_TIMEOUT, Registries, RegistryError};
 

@@ -21,7 +21,7 @@ use shoal_http::connector::Connector;
 use shoal_http::endpoint::Endpoint;
 use shoal_http::tls;
 use shoal_protocol::WallTime;
-use shoal_protocol::registry_auth::RegistryAuth;
+use shoal_protocol::credentials::registry_auth::RegistryAuth;
 
 use super::challenge::Challenge;
 use super::client::{Client, RequestBody, Response, SendError};

@@ -10,8 +10,8 @@ use http_body_util::Full;
 use hyper::Request;
 use hyper::header::{ACCEPT, HeaderName};
 use parking_lot::Mutex;
+use shoal_protocol::credentials::registry_auth::RegistryAuth;
 use shoal_protocol::image::Reference;
-use shoal_protocol::registry_auth::RegistryAuth;
 
 use super::{
     Descriptor, Document, PlatformName, RESOLVE_TIMEOUT, Registries, RegistryError, Repository,

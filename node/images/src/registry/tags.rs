@@ -5,8 +5,8 @@ use std::io;
 
 use hyper::header::LINK;
 use serde::Deserialize;
+use shoal_protocol::credentials::registry_auth::RegistryAuth;
 use shoal_protocol::image::Reference;
-use shoal_protocol::registry_auth::RegistryAuth;
 
 use super::{DOCUMENT_BYTES_MAX, RESOLVE_TIMEOUT, Registries, RegistryError, Repository};
 

@@ -17,7 +17,7 @@ use rtnetlink::packet_route::neighbour::{
 };
 use rtnetlink::{IpVersion, LinkUnspec};
 use shoal_control::network::overlay::{Plan, PlannedNetwork};
-use shoal_protocol::subnet::Subnet;
+use shoal_protocol::network::subnet::Subnet;
 use shoal_protocol::{NodeId, ObjectId};
 
 use super::bridge_name::bridge_name;

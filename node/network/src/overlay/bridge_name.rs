@@ -1,7 +1,7 @@
 //! The names of the bridges that carry overlay networks in Docker Engine.
 
 use shoal_protocol::ObjectId;
-use shoal_protocol::subnet::Subnet;
+use shoal_protocol::network::subnet::Subnet;
 
 use crate::kernel;
 

@@ -6,7 +6,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use shoal_control::network::overlay::paths::PathConfig;
-use shoal_protocol::overlay_path::PathKind;
+use shoal_protocol::network::overlay_path::PathKind;
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct DirectionLabels {

@@ -19,8 +19,8 @@ use std::net::Ipv4Addr;
 use sha2::{Digest, Sha256};
 use shoal_control::network::overlay::{Plan, PlannedNetwork};
 use shoal_protocol::NodeId;
-use shoal_protocol::ipv6::Ipv6Subnet;
-use shoal_protocol::subnet::Subnet;
+use shoal_protocol::network::ipv6::Ipv6Subnet;
+use shoal_protocol::network::subnet::Subnet;
 
 use super::egress::{self, EGRESS_MARK, Egress};
 use super::tun;

@@ -11,7 +11,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use shoal_control::network::overlay::Plan;
 use shoal_control::network::overlay::paths::{Action, Event, PathConfig, Paths};
-use shoal_protocol::overlay_path::{Listener, Obstacle, Obstacles, PathKind};
+use shoal_protocol::network::overlay_path::{Listener, Obstacle, Obstacles, PathKind};
 use shoal_protocol::{NodeId, Time};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};

@@ -56,7 +56,7 @@ impl PlanParts {
 #[cfg(test)]
 mod tests {
     use shoal_protocol::ObjectId;
-    use shoal_protocol::subnet::Subnet;
+    use shoal_protocol::network::subnet::Subnet;
 
     use super::*;
 

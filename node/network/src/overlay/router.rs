@@ -18,8 +18,8 @@ use rtnetlink::packet_route::address::{AddressAttribute, AddressMessage};
 use rtnetlink::packet_route::link::LinkMessage;
 use rtnetlink::{Handle, LinkUnspec};
 use shoal_control::network::overlay::{Attachment, Plan};
-use shoal_protocol::ipv6::Ipv6Subnet;
-use shoal_protocol::subnet::Subnet;
+use shoal_protocol::network::ipv6::Ipv6Subnet;
+use shoal_protocol::network::subnet::Subnet;
 use shoal_protocol::{NodeId, TaskId};
 use tokio::task::JoinHandle;
 

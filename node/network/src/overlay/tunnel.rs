@@ -18,7 +18,7 @@ use shoal_control::limits::token_bucket::TokenBucket;
 use shoal_control::network::overlay::Plan;
 use shoal_control::network::overlay::backlog::Backlog;
 use shoal_control::network::overlay::paths::{Candidate, Event};
-use shoal_protocol::overlay_path::Signal;
+use shoal_protocol::network::overlay_path::Signal;
 use shoal_protocol::{NodeId, Time, codec};
 use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader, BufWriter, Interest};

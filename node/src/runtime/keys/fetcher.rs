@@ -9,7 +9,7 @@ use rand::seq::SliceRandom;
 use shoal_containers::driver::secrets::{FileContent, FileSource, TaskFiles};
 use shoal_control::core::AccessError;
 use shoal_control::task::PlannedFile;
-use shoal_protocol::registry_auth::RegistryAuth;
+use shoal_protocol::credentials::registry_auth::RegistryAuth;
 use shoal_protocol::{Kind, NodeId, ObjectId, TaskId};
 use tokio::sync::{mpsc, oneshot};
 use zeroize::Zeroizing;

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use shoal_control::membership::renewal::{Renewal, Source, Validity, may_replace};
 use shoal_identity::{IdentityError, KeysAtRest, Lock, Membership, NodeKey, Root};
+use shoal_protocol::credentials::token::Role;
 use shoal_protocol::settings::CERTIFICATE_DEFAULT;
-use shoal_protocol::token::Role;
 use shoal_protocol::{NodeId, Now, Time, WallTime};
 use tokio::sync::{mpsc, watch};
 
@@ -291,9 +291,9 @@ mod tests {
     use std::sync::atomic::{AtomicU64, Ordering};
 
     use shoal_identity::{ClusterSecrets, NodeKey, create_cluster};
-    use shoal_protocol::message::PeerMessage;
+    use shoal_protocol::credentials::token::RoleGrant;
+    use shoal_protocol::peer::message::PeerMessage;
     use shoal_protocol::settings::ClusterSettings;
-    use shoal_protocol::token::RoleGrant;
 
     use super::*;
     use crate::disk;

@@ -9,7 +9,7 @@ use axum::http::Method;
 use shoal_api::{ApiError, read_error_message};
 use shoal_control::core::Control;
 use shoal_control::membership::drain::{Drain, DrainOutcome, DrainRequest, DrainStatus};
-use shoal_protocol::token::Role;
+use shoal_protocol::credentials::token::Role;
 use shoal_protocol::write::{Write, WriteError, Written};
 use shoal_protocol::{NodeId, Time};
 use tokio::sync::{mpsc, oneshot};

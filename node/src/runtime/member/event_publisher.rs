@@ -13,13 +13,13 @@ use shoal_api::snapshot::NodeState;
 use shoal_control::core::{ChangeFeed, Control};
 use shoal_control::task::plan::container_plan;
 use shoal_control::task::{Assignment, NodeIdentity, ServiceAnnotations};
+use shoal_protocol::credentials::token::Role;
 use shoal_protocol::docker_api::FileBody;
 use shoal_protocol::labels::table;
-use shoal_protocol::lease::LeaseId;
 use shoal_protocol::object::ObjectHead;
+use shoal_protocol::peer::lease::LeaseId;
 use shoal_protocol::spec::{Availability, ModeKind, TaskTemplate};
 use shoal_protocol::stack::STACK_TAG;
-use shoal_protocol::token::Role;
 use shoal_protocol::value::TaskReport;
 use shoal_protocol::{Key, NodeId, ObjectId, ServiceId, TaskId, TaskState, WallTime};
 

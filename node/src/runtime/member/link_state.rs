@@ -9,7 +9,7 @@ use shoal_control::membership::links::{Action, Links, MtuOutcome, PeerSample};
 use shoal_control::membership::view::Health;
 use shoal_control::status::findings::Findings;
 use shoal_protocol::NodeId;
-use shoal_protocol::message::PeerMessage;
+use shoal_protocol::peer::message::PeerMessage;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use shoal_control::membership::discovery::{Action, Discovery, Event};
-use shoal_protocol::discovery::Announcement;
+use shoal_protocol::peer::discovery::Announcement;
 use shoal_protocol::{ClusterId, NodeId, Time};
 use tokio::sync::{Semaphore, mpsc};
 

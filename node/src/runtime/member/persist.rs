@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use shoal_control::core::{Event, PersistBatch, SpaceNeeded};
-use shoal_protocol::catalog::Proposal;
+use shoal_protocol::peer::catalog::Proposal;
 use shoal_protocol::{Key, Level};
 use tokio::sync::mpsc::error::SendTimeoutError;
 use tokio::sync::{mpsc, watch};

@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use shoal_control::core::Event;
 use shoal_control::membership::discovery;
 use shoal_protocol::NodeId;
-use shoal_protocol::message::PeerMessage;
-use shoal_protocol::token::{Role, RoleGrant};
+use shoal_protocol::credentials::token::{Role, RoleGrant};
+use shoal_protocol::peer::message::PeerMessage;
 
 use super::Member;
 use crate::runtime::{clock, peer_api};

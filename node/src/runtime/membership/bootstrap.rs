@@ -13,7 +13,7 @@ use futures::stream::FuturesUnordered;
 use shoal_control::membership::bootstrap::{Answer, Bootstrap};
 use shoal_identity::PeerSecret;
 use shoal_protocol::NodeId;
-use shoal_protocol::token::JoinToken;
+use shoal_protocol::credentials::token::JoinToken;
 use tokio::sync::mpsc;
 
 use crate::addresses::{Addresses, Machine};

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use shoal_identity::{Membership, NodeKey};
 use shoal_protocol::ClusterId;
+use shoal_protocol::credentials::token::JoinToken;
 use shoal_protocol::spec::Availability;
-use shoal_protocol::token::JoinToken;
 use tokio::sync::{mpsc, oneshot};
 
 use super::bootstrap::{Found, Peer, Search};

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use shoal_containers::driver::secrets;
-use shoal_protocol::token::Role;
+use shoal_protocol::credentials::token::Role;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 

@@ -9,8 +9,8 @@ use shoal_control::core::LostChanges;
 use shoal_control::lease;
 use shoal_identity::{KeysAtRest, Membership, NodeKey, UnlockKey};
 use shoal_protocol::NodeId;
-use shoal_protocol::catalog::HistoryReport;
 use shoal_protocol::codec;
+use shoal_protocol::peer::catalog::HistoryReport;
 use shoal_protocol::record::Record;
 
 use super::{InitialState, departure};

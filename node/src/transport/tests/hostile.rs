@@ -11,7 +11,7 @@ use futures::StreamExt;
 use libp2p::StreamProtocol;
 use libp2p::swarm::dial_opts::DialOpts;
 use shoal_control::core::AccessError;
-use shoal_protocol::message::PeerMessage;
+use shoal_protocol::peer::message::PeerMessage;
 use shoal_protocol::spec::Availability;
 use shoal_protocol::{ObjectId, TaskId};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

@@ -136,7 +136,7 @@ async fn a_wrong_secret_is_refused_in_swarms_words() {
     let cluster = TestCluster::new();
     let mut manager = cluster.node(Role::Manager).await;
     let node = new_node().await;
-    let secret = shoal_protocol::token::JoinSecret::from_random([7; 16]);
+    let secret = shoal_protocol::credentials::token::JoinSecret::from_random([7; 16]);
     let token = JoinToken::new(cluster.root.der(), secret);
     let seeds = [manager.address().to_string()];
     let (reply, ()) = tokio::join!(
@@ -272,7 +272,7 @@ async fn guessing_tokens_is_slowed_down() {
     let node = new_node().await;
     let token = JoinToken::new(
         cluster.root.der(),
-        shoal_protocol::token::JoinSecret::from_random([7; 16]),
+        shoal_protocol::credentials::token::JoinSecret::from_random([7; 16]),
     );
     let seeds = [manager.address().to_string()];
     let guess = async {

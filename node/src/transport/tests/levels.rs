@@ -6,7 +6,7 @@ use crate::transport::protocols::{CONTROL, HELLO};
 use crate::transport::wire::{self, HelloReply};
 use libp2p::StreamProtocol;
 use shoal_protocol::Key;
-use shoal_protocol::message::SyncMessage;
+use shoal_protocol::peer::message::SyncMessage;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 /// A message that only versions from level 3 on can read.

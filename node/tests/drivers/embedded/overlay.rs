@@ -9,7 +9,7 @@ use rustix::thread::{UnshareFlags, unshare_unsafe};
 use shoal_control::network::overlay::{Attachment, MTU_DEFAULT, Plan, PlannedNetwork};
 use shoal_network::overlay::{Links, Outgoing, bridge_name};
 use shoal_protocol::ObjectId;
-use shoal_protocol::address::Share;
+use shoal_protocol::network::address::Share;
 
 use super::host_ports::{socket_of, until};
 use super::network::{Neighbour, run};

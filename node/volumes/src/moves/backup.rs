@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use shoal_images::archive::{pack, stream_from_writer};
 use shoal_protocol::docker_api::{MoveProgress, MoveStage};
-use shoal_protocol::units::human_size;
+use shoal_protocol::text::units::human_size;
 use tokio::sync::watch;
 
 use super::copy::Copier;

@@ -3,7 +3,7 @@
 
 use libfuzzer_sys::fuzz_target;
 use shoal_protocol::codec::{decode, decode_lenient, encode};
-use shoal_protocol::message::PeerMessage;
+use shoal_protocol::peer::message::PeerMessage;
 use shoal_protocol::record::Record;
 use shoal_protocol::spec::validate::read_template;
 use shoal_protocol::value::Value;

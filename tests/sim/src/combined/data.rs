@@ -11,7 +11,7 @@ use shoal_control::storage::data::abandoned_volumes;
 use shoal_control::storage::volumes::health;
 use shoal_control::storage::volumes::promotion::{self, Request};
 use shoal_protocol::Time;
-use shoal_protocol::lease::LeaseId;
+use shoal_protocol::peer::lease::LeaseId;
 use shoal_protocol::write::Write;
 
 use super::stack::{Service, VOLUME};

@@ -15,7 +15,7 @@ use shoal_control::network::http::{maintenance, status};
 use shoal_control::state::store::Store;
 use shoal_control::status::findings::Findings;
 use shoal_protocol::http::{RenewRequest, RouteStatus};
-use shoal_protocol::lease::LeaseId;
+use shoal_protocol::peer::lease::LeaseId;
 use shoal_protocol::value::{ClusterObject, Runs, ServiceObject};
 use shoal_protocol::write::Write;
 use shoal_protocol::{ServiceId, WallTime};

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use shoal_protocol::lease::LeaseId;
+use shoal_protocol::peer::lease::LeaseId;
 use shoal_protocol::value::{UpdateState, Verdict};
 use shoal_protocol::{ObjectId, ServiceId, TaskId};
 use shoal_sim::host::Host;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
-use shoal_protocol::lease::LeaseId;
+use shoal_protocol::peer::lease::LeaseId;
 use shoal_protocol::write::{CredentialsChange, Write};
 use shoal_protocol::{ServiceId, TaskId, TaskState};
 use shoal_sim::{Coverage, Options, Program, Sim, Situation};

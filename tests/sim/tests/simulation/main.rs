@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use shoal_control::faults::{Fault, Faults};
-use shoal_protocol::lease::LeaseId;
+use shoal_protocol::credentials::token::Role;
+use shoal_protocol::peer::lease::LeaseId;
 use shoal_protocol::spec::Availability;
-use shoal_protocol::token::Role;
 use shoal_protocol::value::{SlotTask, UpdateState};
 use shoal_protocol::write::{Write, WriteError};
 use shoal_protocol::{NodeId, ServiceId};

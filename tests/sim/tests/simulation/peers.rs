@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use shoal_control::core::Event;
-use shoal_protocol::message::PeerMessage;
+use shoal_protocol::peer::message::PeerMessage;
 use shoal_protocol::record::SlotName;
 use shoal_protocol::value::{self, ProvisionalTask, ProvisionalTasks};
 use shoal_protocol::write::Write;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use shoal_protocol::ServiceId;
 use shoal_protocol::docker_api::RebalanceStatus;
-use shoal_protocol::lease::LeaseId;
+use shoal_protocol::peer::lease::LeaseId;
 use shoal_protocol::value::Rebalance;
 use shoal_protocol::write::Write;
 use shoal_sim::{Options, Sim};

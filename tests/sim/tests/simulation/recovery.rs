@@ -8,7 +8,7 @@ use std::time::Duration;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use shoal_control::faults::{Fault, Faults};
-use shoal_protocol::token::Role;
+use shoal_protocol::credentials::token::Role;
 use shoal_protocol::write::{Write, WriteError};
 use shoal_protocol::{Key, ServiceId, TaskId};
 use shoal_sim::{self as sim, Options, Sim, Situation};

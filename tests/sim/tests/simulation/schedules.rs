@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use shoal_control::core::Control;
-use shoal_protocol::lease::LeaseId;
+use shoal_protocol::peer::lease::LeaseId;
 use shoal_protocol::spec::schedule::INGRESS_NODES_VARIABLE;
 use shoal_protocol::value::{Runs, ServiceObject};
 use shoal_protocol::write::{CredentialsChange, Write, WriteError, Written};

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use shoal_protocol::ServiceId;
-use shoal_protocol::lease::LeaseId;
-use shoal_protocol::token::Role;
+use shoal_protocol::credentials::token::Role;
+use shoal_protocol::peer::lease::LeaseId;
 use shoal_protocol::write::{CredentialsChange, Write, WriteError};
 use shoal_sim::{self as sim, Options, Scenario, Sim};
 

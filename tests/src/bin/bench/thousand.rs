@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use shoal_control::state::store::Store;
-use shoal_protocol::lease::LeaseId;
+use shoal_protocol::peer::lease::LeaseId;
 use shoal_protocol::{NodeId, TaskState};
 use shoal_sim::create;
 

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
-use shoal_protocol::lease::LeaseId;
+use shoal_protocol::peer::lease::LeaseId;
 use shoal_tests::http;
 use shoal_tests::lab::{Driver, Lab, Node};
 use shoal_tests::shoal::text;

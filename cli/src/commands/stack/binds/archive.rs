@@ -10,7 +10,7 @@ use flate2::write::GzEncoder;
 use sha2::{Digest, Sha256};
 use shoal_protocol::object::DATA_BYTES_LIMIT;
 use shoal_protocol::spec::sent_files::{ARCHIVE_BYTES_MAX, MOUNT_POINT_MODE};
-use shoal_protocol::units::bytes_size;
+use shoal_protocol::text::units::bytes_size;
 
 use super::local::{self, Entry, EntryKind};
 use super::source::{Source, Sources, base_name, mount_points, object_name};

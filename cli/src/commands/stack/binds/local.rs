@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use shoal_protocol::object::DATA_BYTES_LIMIT;
 use shoal_protocol::spec::sent_files::{ENTRIES_MAX, UNPACKED_BYTES_MAX};
-use shoal_protocol::units::bytes_size;
+use shoal_protocol::text::units::bytes_size;
 
 /// Upper bounds on a source that is sent as a secret for each file.
 pub(super) const SETTINGS_FILES_MAX: usize = 100;

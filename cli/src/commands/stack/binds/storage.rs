@@ -13,7 +13,7 @@ use shoal_protocol::object::DATA_BYTES_LIMIT;
 use shoal_protocol::spec::file::FILES_MAX;
 use shoal_protocol::spec::mount::{MountKind, clean_path};
 use shoal_protocol::spec::{Mount, ServiceSpec, sent_files};
-use shoal_protocol::units::bytes_size;
+use shoal_protocol::text::units::bytes_size;
 
 use super::BindError;
 use super::local::{SETTINGS_BYTES_MAX, SETTINGS_FILES_MAX};

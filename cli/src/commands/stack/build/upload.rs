@@ -10,7 +10,7 @@ use hyper::Method;
 use serde::Deserialize;
 use serde_json::Value;
 use shoal_protocol::docker_api::Image;
-use shoal_protocol::units::human_size;
+use shoal_protocol::text::units::human_size;
 
 use super::archive::SavedImage;
 use crate::client::{Client, decode, escape};

@@ -14,7 +14,7 @@ use serde::Deserialize;
 use shoal_containers::driver::container_ops::{AttachOptions, Attached};
 use shoal_containers::driver::inventory::{ContainerInfo, ContainerState, Inventory};
 use shoal_containers::driver::{LogQuery, LogStream};
-use shoal_protocol::detach_keys::DetachKeys;
+use shoal_protocol::text::detach_keys::DetachKeys;
 use shoal_protocol::{TaskId, WallTime};
 use tokio::io::AsyncWriteExt;
 use tokio_util::sync::CancellationToken;

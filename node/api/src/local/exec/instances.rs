@@ -10,7 +10,7 @@ use axum::http::StatusCode;
 use serde_json::{Value, json};
 use shoal_containers::driver::exec::Program;
 use shoal_protocol::TaskId;
-use shoal_protocol::detach_keys::DetachKeys;
+use shoal_protocol::text::detach_keys::DetachKeys;
 use tokio_util::sync::CancellationToken;
 
 use crate::ApiError;

@@ -6,7 +6,7 @@ use axum::response::{IntoResponse, Response};
 use futures::stream::{Stream, StreamExt};
 use serde_json::{Value, json};
 use shoal_containers::driver::DriverError;
-use shoal_protocol::units::human_size;
+use shoal_protocol::text::units::human_size;
 
 /// Length of a short layer ID.
 const SHORT_DIGITS: usize = 12;

@@ -12,8 +12,8 @@ use shoal_containers::driver::DriverError;
 use shoal_containers::driver::images::platform_architecture;
 use shoal_containers::driver::images::{LayerStage, LayerState, PullState};
 use shoal_containers::driver::inventory::Inventory;
+use shoal_protocol::credentials::registry_auth::RegistryAuth;
 use shoal_protocol::image::Reference;
-use shoal_protocol::registry_auth::RegistryAuth;
 use tokio::sync::mpsc;
 
 use super::progress::{error_line, progress_bar, progress_response, short_id};

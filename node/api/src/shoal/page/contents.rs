@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use shoal_protocol::natural_sort::sort_by_name;
+use shoal_protocol::credentials::token::Role;
 use shoal_protocol::spec::{Availability, LABEL_STACK, PortConfig, PortSettings, PublishMode};
 use shoal_protocol::status::StatusReport;
+use shoal_protocol::text::natural_sort::sort_by_name;
+use shoal_protocol::text::units::bytes_size;
 use shoal_protocol::time::human_duration;
-use shoal_protocol::token::Role;
-use shoal_protocol::units::bytes_size;
 use shoal_protocol::{NodeId, ServiceId, TaskState, WallTime};
 
 use super::html::Html;

@@ -7,8 +7,8 @@ use axum::http::StatusCode;
 use futures::{StreamExt, stream};
 use shoal_containers::driver::volumes::{LABEL_ANONYMOUS, VolumeSettings};
 use shoal_protocol::NodeId;
+use shoal_protocol::credentials::token::Role;
 use shoal_protocol::docker_api::KnownVolume;
-use shoal_protocol::token::Role;
 use tokio::time::{sleep, timeout};
 
 use crate::Api;

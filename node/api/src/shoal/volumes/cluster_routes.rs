@@ -14,9 +14,9 @@ use futures::{StreamExt, TryStreamExt, stream};
 use serde::Deserialize;
 use shoal_containers::driver::volumes::{VolumeInfo, VolumeSettings, VolumeUser};
 use shoal_protocol::NodeId;
+use shoal_protocol::credentials::token::Role;
 use shoal_protocol::docker_api::{CopySource, KnownVolume, NodeVolume, NodeVolumes};
 use shoal_protocol::spec::mount::COPY_SUFFIX;
-use shoal_protocol::token::Role;
 use shoal_volumes::copy_name;
 
 use super::peer_routes::progress_response;

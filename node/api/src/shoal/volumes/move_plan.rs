@@ -16,7 +16,7 @@ use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::templates::{TaskContext, volume_names};
 use shoal_protocol::spec::validate::read_template;
 use shoal_protocol::spec::{ModeKind, Reservations};
-use shoal_protocol::units::human_size;
+use shoal_protocol::text::units::human_size;
 use shoal_protocol::value::{Slot, SlotTask};
 use shoal_protocol::{NodeId, ServiceId, TaskState, WallTime};
 

@@ -222,7 +222,7 @@ fn age(since: WallTime, now: WallTime) -> Duration {
 #[cfg(test)]
 mod tests {
     use shoal_control::state::store::Store;
-    use shoal_protocol::token::Role;
+    use shoal_protocol::credentials::token::Role;
     use shoal_protocol::value::{NodeObject, NodeStatus, TaskReport, Value};
     use shoal_protocol::{Key, Stamp, TaskId};
 

@@ -8,7 +8,7 @@ use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::response::Response;
 use shoal_protocol::NodeId;
-use shoal_protocol::token::Role;
+use shoal_protocol::credentials::token::Role;
 
 use crate::server::caller::FromPeer;
 use crate::server::relay::{PendingUpgrade, remove_hop_by_hop, upstream_request};

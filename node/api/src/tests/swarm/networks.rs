@@ -1,6 +1,6 @@
 //! Tests that networks have Docker's format, statuses and messages.
 
-use shoal_protocol::ipv6::Ipv6Subnet;
+use shoal_protocol::network::ipv6::Ipv6Subnet;
 use shoal_protocol::object::network::ingress_id;
 
 use crate::tests::*;

@@ -9,7 +9,7 @@ use std::future;
 use std::time::{Duration, Instant};
 
 use shoal_fs::remove_tree;
-use shoal_protocol::units::bytes_size;
+use shoal_protocol::text::units::bytes_size;
 
 use super::lifecycle::kill;
 use crate::driver::DriverError;

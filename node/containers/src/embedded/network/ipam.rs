@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
-use shoal_protocol::subnet::Subnet;
+use shoal_protocol::network::subnet::Subnet;
 
 /// Prefix length of the block that a node takes from the pool, in bits.
 pub const NODE_PREFIX: u8 = 24;

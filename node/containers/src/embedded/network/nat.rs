@@ -29,7 +29,7 @@ use shoal_control::limits::backoff;
 use shoal_network::kernel::{EEXIST, ESRCH, has_ipv6, ignore_errno, name_of_link, nft};
 use shoal_network::netlink_monitor::NetlinkMonitor;
 use shoal_network::overlay::ipv6_uplink_name;
-use shoal_protocol::subnet::Subnet;
+use shoal_protocol::network::subnet::Subnet;
 use tokio::time::{Instant, sleep_until};
 
 use super::forward_chain::{Chain, Forwarding, engine_rules, shared_rules};

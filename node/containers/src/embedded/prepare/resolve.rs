@@ -10,8 +10,8 @@ use shoal_control::task::ContainerPlan;
 use shoal_control::task::health::Policy;
 use shoal_images::{Image, platform_architecture};
 use shoal_protocol::image::oci_architecture;
+use shoal_protocol::network::subnet::Subnet;
 use shoal_protocol::spec::{Healthcheck, NodeNetwork};
-use shoal_protocol::subnet::Subnet;
 
 use super::settings;
 use crate::cdi;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use shoal_protocol::network::subnet::Subnet;
 use shoal_protocol::object::network::NetworkRequest;
-use shoal_protocol::subnet::Subnet;
 use shoal_protocol::{ObjectId, TaskId};
 use tokio::sync::oneshot;
 

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use shoal_control::network::overlay::standalone::{Standalone, StandaloneEndpoint};
 use shoal_control::network::overlay::{Attachment, Plan, PlannedNetwork};
+use shoal_protocol::network::subnet::Subnet;
 use shoal_protocol::spec::NodeNetwork;
-use shoal_protocol::subnet::Subnet;
 
 use crate::driver::DriverError;
 use crate::driver::container_manager::{Endpoint, LocalNetwork, StandaloneRecord};

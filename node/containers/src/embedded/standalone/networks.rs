@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use parking_lot::Mutex;
 use shoal_fs::{read_json, write_json_durably};
 use shoal_protocol::ObjectId;
+use shoal_protocol::network::subnet::Subnet;
 use shoal_protocol::object::network::{Block, NetworkRequest, NetworkSpec};
-use shoal_protocol::subnet::Subnet;
 
 use super::endpoints::endpoints;
 use crate::clock::wall_now;

@@ -13,8 +13,8 @@ use shoal_images::archive::{TarStream, blocking_reader, decompress, stream_from_
 use shoal_images::registry::RegistryError;
 use shoal_images::{PushError, push};
 use shoal_protocol::TaskId;
+use shoal_protocol::credentials::registry_auth::RegistryAuth;
 use shoal_protocol::image::Reference;
-use shoal_protocol::registry_auth::RegistryAuth;
 
 use super::Storage;
 use crate::clock::wall_now;

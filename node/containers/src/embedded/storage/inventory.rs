@@ -10,7 +10,7 @@ use std::time::UNIX_EPOCH;
 use async_trait::async_trait;
 use shoal_images::registry::{RegistryError, Resolved};
 use shoal_protocol::WallTime;
-use shoal_protocol::registry_auth::RegistryAuth;
+use shoal_protocol::credentials::registry_auth::RegistryAuth;
 
 use super::Storage;
 use crate::driver::DriverError;

@@ -1,9 +1,9 @@
 //! The Paxos acceptor: a voter stores the proposals of the catalog lease's holder.
 
 use shoal_protocol::NodeId;
-use shoal_protocol::lease::LeaseId;
-use shoal_protocol::message::{Append, AppendError, Appended};
-use shoal_protocol::token::Role;
+use shoal_protocol::credentials::token::Role;
+use shoal_protocol::peer::lease::LeaseId;
+use shoal_protocol::peer::message::{Append, AppendError, Appended};
 use tracing::debug;
 
 use crate::core::outbox::{AfterPersist, Outbox};

@@ -5,7 +5,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use shoal_protocol::address::{QUARANTINED_MAX, Shares};
+use shoal_protocol::network::address::{QUARANTINED_MAX, Shares};
 use shoal_protocol::object::network::NetworkState;
 use shoal_protocol::spec::ModeKind;
 use shoal_protocol::value::Value;
@@ -174,7 +174,7 @@ fn count_allocated(shares: &Shares, node: NodeId) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use shoal_protocol::address::{Demand, NetworkDemand};
+    use shoal_protocol::network::address::{Demand, NetworkDemand};
     use shoal_protocol::record::SlotName;
     use shoal_protocol::spec::{NetworkAttachment, PortConfig, ServiceSpec};
     use shoal_protocol::value::{NodeObject, NodeStatus, Slot, SlotTask};

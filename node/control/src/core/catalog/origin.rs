@@ -1,7 +1,7 @@
 //! Identifies a forwarded write request and the route for its reply.
 
 use shoal_protocol::NodeId;
-use shoal_protocol::catalog::RequestNumber;
+use shoal_protocol::peer::catalog::RequestNumber;
 
 /// The origin of a request: the manager that accepted it from a user, possibly this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -12,9 +12,9 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use shoal_protocol::catalog::{Ballot, HistoryReport, Position, Proposal};
-use shoal_protocol::lease::{LeaseId, VoterSet};
-use shoal_protocol::message::{Append, Appended, PeerMessage};
+use shoal_protocol::peer::catalog::{Ballot, HistoryReport, Position, Proposal};
+use shoal_protocol::peer::lease::{LeaseId, VoterSet};
+use shoal_protocol::peer::message::{Append, Appended, PeerMessage};
 use shoal_protocol::record::Record;
 use shoal_protocol::value::{Claim, RequestLog, Value};
 use shoal_protocol::write::{Write, WriteError, Written};

@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
-use shoal_protocol::catalog::HistoryReport;
-use shoal_protocol::message::PeerMessage;
+use shoal_protocol::peer::catalog::HistoryReport;
+use shoal_protocol::peer::message::PeerMessage;
 use shoal_protocol::{NodeId, Time};
 
 use crate::core::outbox::Outbox;

@@ -6,9 +6,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use shoal_protocol::catalog::RequestNumber;
 use shoal_protocol::docker_api::KnownError;
-use shoal_protocol::message::PeerMessage;
+use shoal_protocol::peer::catalog::RequestNumber;
+use shoal_protocol::peer::message::PeerMessage;
 use shoal_protocol::write::{Write, WriteError, Written};
 use shoal_protocol::{NodeId, Time};
 use tracing::debug;
@@ -414,8 +414,8 @@ impl Requests {
 #[cfg(test)]
 mod tests {
     use shoal_protocol::ServiceId;
-    use shoal_protocol::lease::VoterSet;
-    use shoal_protocol::token::{Role, RoleGrant};
+    use shoal_protocol::credentials::token::{Role, RoleGrant};
+    use shoal_protocol::peer::lease::VoterSet;
 
     use super::*;
     use crate::membership::view;

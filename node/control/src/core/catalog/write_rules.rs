@@ -5,11 +5,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use shoal_protocol::credentials::token::Role;
 use shoal_protocol::docker_api::KnownError;
 use shoal_protocol::http::labels::keep_access;
 use shoal_protocol::object::Sealed;
 use shoal_protocol::spec::{Availability, NodeSpec, PortConfig, ServiceSpec};
-use shoal_protocol::token::Role;
 use shoal_protocol::value::{ClusterObject, NodeObject, ServiceObject, Value};
 use shoal_protocol::write::{CredentialsChange, Write, WriteError, Written};
 use shoal_protocol::{Key, NodeId, ServiceId, WallTime};

@@ -1,7 +1,7 @@
 //! Tells the parts which records of the replicated state have changed.
 
+use shoal_protocol::credentials::tls::TLS_TAG;
 use shoal_protocol::stack::{RELEASE_PLAN_TAG, STACK_TAG};
-use shoal_protocol::tls::TLS_TAG;
 use shoal_protocol::value::Value;
 use shoal_protocol::volume::VOLUME_TAG;
 use shoal_protocol::{Key, Level, Now};

@@ -1,8 +1,8 @@
 //! Passes volume leases between their holder, their grantors and the watchdog: see [`crate::storage::volumes::fence`].
 
-use shoal_protocol::fence::FenceMessage;
-use shoal_protocol::lease::SetVersion;
-use shoal_protocol::message::PeerMessage;
+use shoal_protocol::peer::fence::FenceMessage;
+use shoal_protocol::peer::lease::SetVersion;
+use shoal_protocol::peer::message::PeerMessage;
 use shoal_protocol::volume::VOLUME_TAG;
 use shoal_protocol::{Key, NodeId, Time};
 

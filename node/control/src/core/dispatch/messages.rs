@@ -1,7 +1,7 @@
 //! Routes the messages of other nodes to the parts that handle them.
 
-use shoal_protocol::lease::{LeaseId, LeaseMessage};
-use shoal_protocol::message::{Append, Appended, PeerMessage, SyncMessage};
+use shoal_protocol::peer::lease::{LeaseId, LeaseMessage};
+use shoal_protocol::peer::message::{Append, Appended, PeerMessage, SyncMessage};
 use shoal_protocol::record::Record;
 use shoal_protocol::write::Write;
 use shoal_protocol::{Key, NodeId, Now, Stamp, WallTime};

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use shoal_protocol::catalog::Position;
-use shoal_protocol::lease::LeaseId;
-use shoal_protocol::token::Role;
+use shoal_protocol::credentials::token::Role;
+use shoal_protocol::peer::catalog::Position;
+use shoal_protocol::peer::lease::LeaseId;
 use shoal_protocol::value::NodeStatus;
 use shoal_protocol::write::WriteError;
 use shoal_protocol::{NodeId, Now, TaskId, Time, WallTime};

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use shoal_protocol::docker_api::{RebalanceStatus, ServiceStates};
-use shoal_protocol::lease::LeaseId;
+use shoal_protocol::peer::lease::LeaseId;
 use shoal_protocol::spec::ServiceSpec;
 use shoal_protocol::{Now, ServiceId, Time};
 use shoal_release::Observation;

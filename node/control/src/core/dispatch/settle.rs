@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use shoal_protocol::lease::{LeaseId, VoterSet};
-use shoal_protocol::message::PeerMessage;
+use shoal_protocol::peer::lease::{LeaseId, VoterSet};
+use shoal_protocol::peer::message::PeerMessage;
 use shoal_protocol::value::Value;
 use shoal_protocol::{Key, Level, NodeId, Now};
 use tracing::debug;

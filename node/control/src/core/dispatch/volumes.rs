@@ -1,7 +1,7 @@
 //! Passes the decisions about volumes on to the shell and to the catalog.
 
 use shoal_protocol::Now;
-use shoal_protocol::lease::LeaseId;
+use shoal_protocol::peer::lease::LeaseId;
 
 use crate::core::Control;
 use crate::core::event::Action;

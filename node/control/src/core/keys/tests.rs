@@ -1,7 +1,7 @@
+use shoal_protocol::credentials::token::RoleGrant;
 use shoal_protocol::object::Sealed;
 use shoal_protocol::settings::ClusterSettings;
 use shoal_protocol::spec::{Availability, NodeSpec};
-use shoal_protocol::token::RoleGrant;
 use shoal_protocol::value::{NodeStatus, Value};
 use shoal_protocol::{Key, ObjectId, ServiceId, Stamp};
 

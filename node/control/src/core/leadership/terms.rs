@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_protocol::NodeId;
-use shoal_protocol::lease::LeaseId;
+use shoal_protocol::peer::lease::LeaseId;
 
 /// The current terms, by lease.
 #[derive(Debug, Default)]

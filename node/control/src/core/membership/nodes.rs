@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use shoal_protocol::message::{Absence, PeerMessage};
-use shoal_protocol::token::{Role, RoleGrant};
+use shoal_protocol::credentials::token::{Role, RoleGrant};
+use shoal_protocol::peer::message::{Absence, PeerMessage};
 use shoal_protocol::{NodeId, Now, Time};
 
 use crate::core::event::Action;

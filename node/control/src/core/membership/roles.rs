@@ -14,8 +14,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_protocol::NodeId;
-use shoal_protocol::lease::{SetVersion, VoterSet};
-use shoal_protocol::token::{Role, RoleGrant};
+use shoal_protocol::credentials::token::{Role, RoleGrant};
+use shoal_protocol::peer::lease::{SetVersion, VoterSet};
 use shoal_protocol::write::WriteError;
 
 use super::nodes::Nodes;

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use shoal_protocol::lease::{VOTERS_MAX, VoterSet};
-use shoal_protocol::token::Role;
+use shoal_protocol::credentials::token::Role;
+use shoal_protocol::peer::lease::{VOTERS_MAX, VoterSet};
 use shoal_protocol::{Level, NodeId, Time};
 
 use super::nodes::Nodes;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use shoal_protocol::address::{Demand, NetworkDemand, Share};
+use shoal_protocol::network::address::{Demand, NetworkDemand, Share};
 use shoal_protocol::object::network::{Block, NetworkRequest, NetworkState};
 use shoal_protocol::spec::{NetworkAttachment, NodeNetwork};
 use shoal_protocol::{Key, Kind, Level, NodeId, ObjectId, ServiceId, TaskId, TaskState, Time};
@@ -412,7 +412,7 @@ fn usable_shares(store: &Store, me: NodeId, network: ObjectId) -> Vec<Share> {
 #[cfg(test)]
 mod tests {
     use serde_json::json;
-    use shoal_protocol::address::STANDALONE_MAX;
+    use shoal_protocol::network::address::STANDALONE_MAX;
     use shoal_protocol::value::{NodeStatus, Value};
     use shoal_protocol::write::{Write, WriteError};
 

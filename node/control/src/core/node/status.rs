@@ -1,7 +1,7 @@
 //! The status that this node reports of itself, and the stamps of its own records.
 
-use shoal_protocol::lease::SetVersion;
-use shoal_protocol::token::RoleGrant;
+use shoal_protocol::credentials::token::RoleGrant;
+use shoal_protocol::peer::lease::SetVersion;
 use shoal_protocol::value::NodeStatus;
 use shoal_protocol::{Level, Stamp};
 

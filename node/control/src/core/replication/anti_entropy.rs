@@ -5,11 +5,11 @@
 
 use rand::RngExt;
 use rand::rngs::StdRng;
-use shoal_protocol::catalog::Position;
-use shoal_protocol::lease::VoterSet;
-use shoal_protocol::message::{Summary, SyncMessage};
+use shoal_protocol::credentials::token::Role;
+use shoal_protocol::peer::catalog::Position;
+use shoal_protocol::peer::lease::VoterSet;
+use shoal_protocol::peer::message::{Summary, SyncMessage};
 use shoal_protocol::record::Record;
-use shoal_protocol::token::Role;
 use shoal_protocol::value::Value;
 use shoal_protocol::{Key, NodeId, Now, Time};
 

@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use shoal_protocol::catalog::HistoryReport;
-use shoal_protocol::lease::{SetVersion, VoterSet};
+use shoal_protocol::peer::catalog::HistoryReport;
+use shoal_protocol::peer::lease::{SetVersion, VoterSet};
 use shoal_protocol::{NodeId, Time};
 use tracing::debug;
 

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use shoal_protocol::catalog::{HistoryReport, Position, Proposal};
-use shoal_protocol::message::{AppendError, Summary, SyncMessage};
+use shoal_protocol::credentials::token::Role;
+use shoal_protocol::peer::catalog::{HistoryReport, Position, Proposal};
+use shoal_protocol::peer::message::{AppendError, Summary, SyncMessage};
 use shoal_protocol::record::Record;
-use shoal_protocol::token::Role;
 use shoal_protocol::value::Value;
 use shoal_protocol::{Key, NodeId, Now, ServiceId, Stamp};
 use tracing::debug;

@@ -5,10 +5,10 @@
 //! that has the same records restamps them locally. Equal digests mean equal bodies, so there are never two different
 //! records under one stamp. A node with a different digest starts an anti-entropy session with the holder.
 
-use shoal_protocol::lease::LeaseId;
-use shoal_protocol::message::PeerMessage;
+use shoal_protocol::credentials::token::Role;
+use shoal_protocol::peer::lease::LeaseId;
+use shoal_protocol::peer::message::PeerMessage;
 use shoal_protocol::record::Record;
-use shoal_protocol::token::Role;
 use shoal_protocol::value::{Claim, TemplateRef, Value};
 use shoal_protocol::{Key, Level, NodeId, Stamp};
 use tracing::debug;

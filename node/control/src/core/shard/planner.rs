@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use rand::RngExt;
 use rand::rngs::StdRng;
-use shoal_protocol::lease::LeaseId;
+use shoal_protocol::peer::lease::LeaseId;
 use shoal_protocol::spec::{Reservations, validate};
 use shoal_protocol::value::{SlotTask, TemplateRef, Value};
 use shoal_protocol::write::{CredentialsChange, Write};

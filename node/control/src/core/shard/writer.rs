@@ -1,6 +1,6 @@
 //! Writes the records of a shard, stamped with the epoch of its lease as a fencing token.
 
-use shoal_protocol::lease::LeaseId;
+use shoal_protocol::peer::lease::LeaseId;
 use shoal_protocol::value::{Slot, Value};
 use shoal_protocol::{Key, ServiceId, Stamp};
 use tracing::debug;

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
-use shoal_protocol::message::{Absence, PeerMessage};
+use shoal_protocol::peer::message::{Absence, PeerMessage};
 use shoal_protocol::{NodeId, Time};
 use tracing::debug;
 

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use shoal_protocol::message::{Absence, PeerMessage};
+use shoal_protocol::peer::message::{Absence, PeerMessage};
 use shoal_protocol::{Key, NodeId, Time};
 
 use super::follower::FOLLOW_INTERVAL;

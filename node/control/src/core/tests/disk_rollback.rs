@@ -1,8 +1,8 @@
 //! Tests of a node whose disk was rolled back or cloned.
 
-use shoal_protocol::lease::VoterSet;
-use shoal_protocol::message::PeerMessage;
-use shoal_protocol::token::{Role, RoleGrant};
+use shoal_protocol::credentials::token::{Role, RoleGrant};
+use shoal_protocol::peer::lease::VoterSet;
+use shoal_protocol::peer::message::PeerMessage;
 use shoal_protocol::value::{NodeStatus, Value};
 use shoal_protocol::{Key, NodeId, Stamp};
 

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use shoal_protocol::catalog::HistoryReport;
-use shoal_protocol::message::{PeerMessage, SyncMessage};
+use shoal_protocol::credentials::token::{Role, RoleGrant};
+use shoal_protocol::peer::catalog::HistoryReport;
+use shoal_protocol::peer::message::{PeerMessage, SyncMessage};
 use shoal_protocol::record::Record;
 use shoal_protocol::spec::Availability;
-use shoal_protocol::token::{Role, RoleGrant};
 use shoal_protocol::value::NodeStatus;
 use shoal_protocol::{ClusterId, NodeId, WallTime};
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use shoal_protocol::lease::{LeaseId, LeaseMessage, SetVersion, VoterSet};
+use shoal_protocol::peer::lease::{LeaseId, LeaseMessage, SetVersion, VoterSet};
 use shoal_protocol::{NodeId, Time};
 
 use crate::faults::Faults;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use shoal_protocol::NodeId;
-use shoal_protocol::lease::LeaseId;
+use shoal_protocol::peer::lease::LeaseId;
 
 use super::cluster::{Cluster, Counts, chaos};
 use crate::faults::{Fault, Faults};

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use shoal_protocol::NodeId;
-use shoal_protocol::message::Absence;
+use shoal_protocol::peer::message::Absence;
 
 use super::health::Health;
 use crate::membership::topology::Topology;

@@ -1,7 +1,7 @@
 //! The health states that the failure detector assigns to a node.
 
 use shoal_protocol::Time;
-use shoal_protocol::message::Absence;
+use shoal_protocol::peer::message::Absence;
 
 /// The health of a node, as seen by one other node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

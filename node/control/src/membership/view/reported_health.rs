@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use shoal_protocol::message::Absence;
+use shoal_protocol::peer::message::Absence;
 use shoal_protocol::{NodeId, Time};
 
 use super::{Action, Health, Peer, RESTART_MAX, ROUND_RATE_LIMIT, View};

@@ -5,8 +5,8 @@
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
+use shoal_protocol::network::subnet::Subnet;
 use shoal_protocol::object::network::Block;
-use shoal_protocol::subnet::Subnet;
 
 /// The reason why a network cannot have its addresses. Nothing was allocated.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

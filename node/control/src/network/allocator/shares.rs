@@ -8,9 +8,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
-use shoal_protocol::address::{Share, Shares};
+use shoal_protocol::network::address::{Share, Shares};
+use shoal_protocol::network::subnet::Subnet;
 use shoal_protocol::object::network::Block;
-use shoal_protocol::subnet::Subnet;
 use shoal_protocol::{NodeId, ServiceId};
 
 /// Upper bound on the blocks for nodes in one network.

@@ -8,8 +8,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use shoal_protocol::credentials::tls::{Account, Issuer, Registration, Site, TlsChange};
 use shoal_protocol::http::AcmeSettings;
-use shoal_protocol::tls::{Account, Issuer, Registration, Site, TlsChange};
 use shoal_protocol::write::Write;
 use shoal_protocol::{Key, NodeId, Stamp, Time, WallTime};
 use tracing::debug;

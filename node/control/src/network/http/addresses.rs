@@ -4,7 +4,7 @@ use std::net::{AddrParseError, IpAddr, Ipv4Addr};
 
 use shoal_protocol::NodeId;
 use shoal_protocol::http::PUBLIC_ADDRESS_LABEL;
-use shoal_protocol::subnet::Subnet;
+use shoal_protocol::network::subnet::Subnet;
 
 use super::declared::ingress_nodes;
 use crate::state::store::Store;

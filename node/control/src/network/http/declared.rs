@@ -3,12 +3,12 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
+use shoal_protocol::credentials::tls::{Certificate, Issuer, Site};
 use shoal_protocol::http::{
     HTTP_PORT, HTTPS_PORT, HttpRoute, HttpSettings, INGRESS_NODE_LABEL, LETS_ENCRYPT, TlsMode,
     labels,
 };
 use shoal_protocol::spec::ServiceSpec;
-use shoal_protocol::tls::{Certificate, Issuer, Site};
 use shoal_protocol::{Key, Kind, Level, NodeId, ObjectId, ServiceId};
 
 use crate::state::store::Store;

@@ -1,8 +1,10 @@
 //! Plans the certificate maintenance that needs no CA: running the private CA, importing users' certificates, resealing
 //! keys, and removing unused records. The holder of the catalog lease carries it out.
 
+use shoal_protocol::credentials::tls::{
+    self, Account, Certificate, Issuer, Site, TlsChange, TlsRecord,
+};
 use shoal_protocol::http::{RenewRequest, labels};
-use shoal_protocol::tls::{self, Account, Certificate, Issuer, Site, TlsChange, TlsRecord};
 use shoal_protocol::write::{Write, WriteError};
 use shoal_protocol::{Key, ObjectId, Stamp, WallTime};
 

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use shoal_protocol::credentials::tls::{Certificate, Issuer, Site};
 use shoal_protocol::http::{
     HTTP_PORT, HTTPS_PORT, HttpRoute, INGRESS_NODE_LABEL, RouteStatus, labels,
 };
 use shoal_protocol::spec::schedule::ON;
 use shoal_protocol::spec::{PublishMode, ServiceSpec};
 use shoal_protocol::time::human_duration;
-use shoal_protocol::tls::{Certificate, Issuer, Site};
 use shoal_protocol::{Level, NodeId, ServiceId, TaskId, WallTime};
 
 use super::acme::dns_job::DnsJob;

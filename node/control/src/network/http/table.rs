@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use shoal_balancer::{Rollout, Scrutiny};
+use shoal_protocol::credentials::tls::{Certificate, Issuer};
+use shoal_protocol::credentials::token::Role;
 use shoal_protocol::docker_api::TaskBlocker;
 use shoal_protocol::http::{HttpRoute, HttpSettings};
 use shoal_protocol::spec::{OnNodeLoss, PublishMode, ServiceSpec, validate};
-use shoal_protocol::tls::{Certificate, Issuer};
-use shoal_protocol::token::Role;
 use shoal_protocol::value::SlotTask;
 use shoal_protocol::{Key, Kind, NodeId, ObjectId, ServiceId, TaskId, TaskState};
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
-use shoal_protocol::address::Share;
+use shoal_protocol::network::address::Share;
 use shoal_protocol::{NodeId, ObjectId, TaskId};
 
 use crate::state::store::Store;

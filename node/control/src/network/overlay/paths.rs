@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use shoal_protocol::overlay_path::{
+use shoal_protocol::network::overlay_path::{
     Listener, Obstacle, Obstacles, Offer, PathKey, PathKind, Signal,
 };
 use shoal_protocol::{NodeId, Time};

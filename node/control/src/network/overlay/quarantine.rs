@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use shoal_protocol::address::QUARANTINED_MAX;
+use shoal_protocol::network::address::QUARANTINED_MAX;
 use shoal_protocol::{ObjectId, ServiceId, TaskId, Time};
 
 use super::addresses::AssignedAddresses;

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use shoal_protocol::address::{NAME_BYTES_MAX, NAMES_MAX, STANDALONE_MAX};
+use shoal_protocol::network::address::{NAME_BYTES_MAX, NAMES_MAX, STANDALONE_MAX};
 use shoal_protocol::object::network::NetworkRequest;
 use shoal_protocol::{Kind, NodeId, ObjectId, TaskId, Time};
 
@@ -253,7 +253,7 @@ pub(super) fn add_names(
 
 #[cfg(test)]
 mod tests {
-    use shoal_protocol::address::{Demand, NetworkDemand, Share, Shares};
+    use shoal_protocol::network::address::{Demand, NetworkDemand, Share, Shares};
     use shoal_protocol::record::SlotName;
     use shoal_protocol::value::{ClusterObject, NodeObject, Slot, SlotTask, TaskReport, Value};
     use shoal_protocol::write::Write;

@@ -4,11 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
+use shoal_protocol::credentials::token::Role;
 use shoal_protocol::docker_api::LossReason;
 use shoal_protocol::image::{Reference, is_built};
 use shoal_protocol::spec::mount::MountKind;
 use shoal_protocol::spec::{ContainerSpec, ServiceSpec};
-use shoal_protocol::token::Role;
 use shoal_protocol::{NodeId, ServiceId};
 
 use super::Scene;

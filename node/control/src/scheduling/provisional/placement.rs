@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use shoal_protocol::address::Share;
+use shoal_protocol::network::address::Share;
 use shoal_protocol::{NodeId, ObjectId};
 
 use super::eligibility::Original;

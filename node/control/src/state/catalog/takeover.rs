@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use shoal_protocol::NodeId;
-use shoal_protocol::catalog::{HistoryReport, Position, Proposal};
+use shoal_protocol::peer::catalog::{HistoryReport, Position, Proposal};
 
 /// The reports of voters that no longer accept proposals of an earlier epoch.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]

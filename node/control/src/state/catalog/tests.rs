@@ -1,4 +1,4 @@
-use shoal_protocol::catalog::Ballot;
+use shoal_protocol::peer::catalog::Ballot;
 use shoal_protocol::{NodeId, Stamp};
 
 use super::*;

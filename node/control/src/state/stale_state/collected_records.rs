@@ -7,9 +7,9 @@
 //! Slots are not in the catalog, but their tasks have the index of their service. From that, the holder of the shard
 //! knows whether the service was removed.
 
-use shoal_protocol::catalog::Position;
-use shoal_protocol::message::Summary;
-use shoal_protocol::token::Role;
+use shoal_protocol::credentials::token::Role;
+use shoal_protocol::peer::catalog::Position;
+use shoal_protocol::peer::message::Summary;
 use shoal_protocol::{Key, ServiceId, Stamp};
 
 use super::excess_records::find_excess;

@@ -12,7 +12,7 @@
 
 use std::time::Duration;
 
-use shoal_protocol::lease::VoterSet;
+use shoal_protocol::peer::lease::VoterSet;
 use shoal_protocol::{Key, NodeId, Stamp, Time};
 
 use super::disk_trust::DiskTrust;

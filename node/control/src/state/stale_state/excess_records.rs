@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_protocol::NodeId;
-use shoal_protocol::message::Summary;
+use shoal_protocol::peer::message::Summary;
 use shoal_protocol::record::Key;
 
 use crate::state::store::Store;

@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use shoal_protocol::catalog::{Position, Proposal};
-use shoal_protocol::lineage::Lineage;
+use shoal_protocol::peer::catalog::{Position, Proposal};
+use shoal_protocol::peer::lineage::Lineage;
 use shoal_protocol::record::Record;
 use shoal_protocol::spec::ServiceSpec;
 use shoal_protocol::value::{NodeObject, Value};

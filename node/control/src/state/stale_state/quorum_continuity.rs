@@ -10,9 +10,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use shoal_protocol::lease::VoterSet;
-use shoal_protocol::lineage::Lineage;
-use shoal_protocol::token::Role;
+use shoal_protocol::credentials::token::Role;
+use shoal_protocol::peer::lease::VoterSet;
+use shoal_protocol::peer::lineage::Lineage;
 use shoal_protocol::{NodeId, Now, Time, WallTime};
 
 use crate::state::store::Store;

@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use shoal_protocol::message::Summary;
+use shoal_protocol::peer::message::Summary;
 use shoal_protocol::record::Key;
 use shoal_protocol::{NodeId, Time};
 

@@ -18,9 +18,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use shoal_protocol::lease::VoterSet;
-use shoal_protocol::lineage::Lineage;
-use shoal_protocol::message::PeerMessage;
+use shoal_protocol::peer::lease::VoterSet;
+use shoal_protocol::peer::lineage::Lineage;
+use shoal_protocol::peer::message::PeerMessage;
 use shoal_protocol::record::Record;
 use shoal_protocol::value::{NodeStatus, STRAYS_MAX, Value};
 use shoal_protocol::{Key, NodeId, Now, Time, WallTime};

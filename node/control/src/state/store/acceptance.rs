@@ -4,9 +4,9 @@
 //! accepted and sent to other nodes, but its value is not used (it is quarantined).
 
 use shoal_protocol::NodeId;
-use shoal_protocol::lease::LeaseId;
+use shoal_protocol::credentials::token::Role;
+use shoal_protocol::peer::lease::LeaseId;
 use shoal_protocol::record::{BODY_BYTES_MAX, Key, Record, SCHEMA_COLLECTED};
-use shoal_protocol::token::Role;
 
 /// The reason why a record was refused. The store is unchanged.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -1,7 +1,7 @@
 //! Classifies keys: under which lease their records are written, and whether they belong to the catalog or a lineage.
 
 use shoal_protocol::Key;
-use shoal_protocol::lease::LeaseId;
+use shoal_protocol::peer::lease::LeaseId;
 use shoal_protocol::record::STATUS_TAGS;
 
 /// Returns the lease under which records of this key are written, or `None` if they need none or have an order of their

@@ -5,13 +5,13 @@
 
 use std::collections::BTreeSet;
 
-use shoal_protocol::address::{Demand, Shares};
 use shoal_protocol::codec;
-use shoal_protocol::ipv6::Ipv6Subnet;
-use shoal_protocol::lease::{LeaseId, VoterSet};
-use shoal_protocol::lineage::Lineage;
+use shoal_protocol::network::address::{Demand, Shares};
+use shoal_protocol::network::ipv6::Ipv6Subnet;
 use shoal_protocol::object::network::{Block, NetworkRequest, NetworkState, ingress_id};
 use shoal_protocol::object::{Kind, Object, ObjectHead};
+use shoal_protocol::peer::lease::{LeaseId, VoterSet};
+use shoal_protocol::peer::lineage::Lineage;
 use shoal_protocol::record::{Key, Record, SlotName, Stamp};
 use shoal_protocol::spec::{NodeSpec, PortConfig, ServiceSpec};
 use shoal_protocol::stack::{STACK_TAG, StackRecord};

@@ -14,11 +14,11 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_protocol::NodeId;
-use shoal_protocol::catalog::Position;
 use shoal_protocol::codec::FRAME_BYTES_MAX;
-use shoal_protocol::message::{BUCKETS, RECORDS_MAX, Summary, SyncMessage};
+use shoal_protocol::credentials::token::Role;
+use shoal_protocol::peer::catalog::Position;
+use shoal_protocol::peer::message::{BUCKETS, RECORDS_MAX, Summary, SyncMessage};
 use shoal_protocol::record::{Key, Record};
-use shoal_protocol::token::Role;
 
 use super::Store;
 use super::acceptance::is_authorized;

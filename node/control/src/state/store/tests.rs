@@ -1,9 +1,9 @@
 //! Tests of the store, through its merge function and with the stored types of records.
 
 use proptest::prelude::*;
-use shoal_protocol::lease::{LeaseId, VoterSet};
-use shoal_protocol::lineage::Lineage;
 use shoal_protocol::object::{Kind, Object, ObjectHead};
+use shoal_protocol::peer::lease::{LeaseId, VoterSet};
+use shoal_protocol::peer::lineage::Lineage;
 use shoal_protocol::value::{
     Claim, NodeObject, NodeStatus, Progress, ServiceObject, Slot, SlotTask, TaskReport,
     TemplateRef, UpdateState,
@@ -266,17 +266,17 @@ fn value_for(key: &Key, variant: u8) -> Value {
         Key::Object(..) => object(&text, &[variant]),
         Key::Shares(_) => {
             let services = BTreeMap::from([(ServiceId(1), [10, 0, 1, variant].into())]);
-            Value::Shares(shoal_protocol::address::Shares {
+            Value::Shares(shoal_protocol::network::address::Shares {
                 services,
                 ..Default::default()
             })
         }
         Key::Demand(_) => {
-            let demand = shoal_protocol::address::NetworkDemand {
+            let demand = shoal_protocol::network::address::NetworkDemand {
                 addresses: u32::from(variant),
                 ..Default::default()
             };
-            Value::Demand(shoal_protocol::address::Demand {
+            Value::Demand(shoal_protocol::network::address::Demand {
                 networks: BTreeMap::from([(ObjectId(1), demand)]),
             })
         }

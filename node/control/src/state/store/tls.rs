@@ -2,7 +2,7 @@
 
 use std::ops::RangeInclusive;
 
-use shoal_protocol::tls::{self, Account, Certificate, Site, TlsChange, TlsRecord};
+use shoal_protocol::credentials::tls::{self, Account, Certificate, Site, TlsChange, TlsRecord};
 use shoal_protocol::value::Value;
 use shoal_protocol::{Key, Stamp};
 

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use serde_json::{Value as Json, json};
+use shoal_protocol::credentials::token::Role;
 use shoal_protocol::docker_api::{CopySource, NodeRequest, PlanRequest, PlannedService};
-use shoal_protocol::lease::VoterSet;
+use shoal_protocol::peer::lease::VoterSet;
 use shoal_protocol::spec::Availability;
-use shoal_protocol::token::Role;
 use shoal_protocol::value::{ClusterObject, NodeStatus, Slot, SlotTask, Value};
 use shoal_protocol::write::{CredentialsChange, Write};
 use shoal_protocol::{ClusterId, Key, Level, Now, Stamp, TaskId, TaskState, Time, WallTime};

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use shoal_protocol::lineage::Lineage;
+use shoal_protocol::peer::lineage::Lineage;
 use shoal_protocol::volume::{VolumeChange, VolumeRecord};
 use shoal_protocol::{Level, NodeId, WallTime};
 

@@ -11,7 +11,7 @@ use rtnetlink::packet_route::link::{LinkAttribute, LinkMessage};
 use shoal_control::network::overlay::Plan;
 use shoal_control::network::overlay::paths::PathConfig;
 use shoal_protocol::NodeId;
-use shoal_protocol::overlay_path::{PathKey, PathKind};
+use shoal_protocol::network::overlay_path::{PathKey, PathKind};
 
 use crate::kernel::{delete_link, os_error};
 use crate::overlay::host::HostNamespace;

@@ -17,7 +17,7 @@ use rtnetlink::packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage,
 };
 use rtnetlink::{Handle, LinkUnspec, LinkVxlan};
-use shoal_protocol::overlay_path::{PathKey, PathKind};
+use shoal_protocol::network::overlay_path::{PathKey, PathKind};
 
 use super::device::{Device, FoundPeer, Peer, Site, interface, random_secret};
 use crate::kernel::{self, ignore_errno, link_by_name, nft, os_error};

@@ -7,7 +7,7 @@ use std::io;
 
 use async_trait::async_trait;
 use rtnetlink::LinkWireguard;
-use shoal_protocol::overlay_path::{PathKey, PathKind};
+use shoal_protocol::network::overlay_path::{PathKey, PathKind};
 use x25519_dalek::{PublicKey, StaticSecret};
 
 use super::device::{Device, FoundPeer, Peer, Site, interface, random_secret};

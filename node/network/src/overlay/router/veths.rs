@@ -7,7 +7,7 @@ use rtnetlink::packet_route::link::{InfoData, InfoVeth};
 use rtnetlink::{LinkUnspec, LinkVeth};
 use shoal_control::network::overlay::{Attachment, Plan};
 use shoal_protocol::TaskId;
-use shoal_protocol::subnet::Subnet;
+use shoal_protocol::network::subnet::Subnet;
 
 use super::{Container, Router, blocks, namespace, set_up_link};
 use crate::interfaces::{LINK_ADDRESS, ipv6_of, reconfigure, set_default_route, with_netlink};

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use shoal_control::network::http::acme::{Call, Failure, Operation, Reply, Unreachable};
 use shoal_protocol::WallTime;
+use shoal_protocol::credentials::tls::{Certificate, Order, Registration, digest};
 use shoal_protocol::object::Sealed;
-use shoal_protocol::tls::{Certificate, Order, Registration, digest};
 
 pub const HOUR: Duration = Duration::from_secs(3600);
 pub const DAY: Duration = Duration::from_secs(86_400);

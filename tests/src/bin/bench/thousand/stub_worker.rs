@@ -10,7 +10,7 @@ use shoal_control::membership::topology::Topology;
 use shoal_control::membership::view::{self, Health, View};
 use shoal_control::state::store::Store;
 use shoal_control::task::lifecycle::Lifecycle;
-use shoal_protocol::message::PeerMessage;
+use shoal_protocol::peer::message::PeerMessage;
 use shoal_protocol::record::SlotName;
 use shoal_protocol::value::{NodeStatus, SlotTask, TaskReport, Value};
 use shoal_protocol::{Key, NodeId, Now, ServiceId, Stamp, TaskId, TaskState, Time};

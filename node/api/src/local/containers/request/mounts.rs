@@ -4,7 +4,7 @@
 use shoal_protocol::spec::mount::{
     BindOptions, Mount, MountKind, TmpfsOptions, VolumeOptions, clean_path,
 };
-use shoal_protocol::units::Bytes;
+use shoal_protocol::text::units::Bytes;
 
 use super::host_config::HostConfig;
 

@@ -51,7 +51,7 @@ impl DeniedRequests {
 
 #[cfg(test)]
 mod tests {
-    use shoal_protocol::catalog::RequestNumber;
+    use shoal_protocol::peer::catalog::RequestNumber;
 
     use super::*;
 

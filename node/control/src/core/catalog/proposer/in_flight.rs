@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use shoal_protocol::catalog::Proposal;
-use shoal_protocol::lease::VoterSet;
-use shoal_protocol::message::{AppendError, Appended};
+use shoal_protocol::peer::catalog::Proposal;
+use shoal_protocol::peer::lease::VoterSet;
+use shoal_protocol::peer::message::{AppendError, Appended};
 use shoal_protocol::write::{Write, Written};
 use shoal_protocol::{NodeId, Time};
 

@@ -1,7 +1,7 @@
 //! Tests of a term: what a new holder does before it takes requests, and what happens to requests after that.
 
-use shoal_protocol::catalog::RequestNumber;
-use shoal_protocol::message::{AppendError, PeerMessage};
+use shoal_protocol::peer::catalog::RequestNumber;
+use shoal_protocol::peer::message::{AppendError, PeerMessage};
 use shoal_protocol::value::NodeStatus;
 use shoal_protocol::{ObjectId, ServiceId};
 

@@ -1,7 +1,7 @@
 //! Forwards write requests to the holder of the catalog lease, and routes the replies back.
 
-use shoal_protocol::lease::LeaseId;
-use shoal_protocol::message::PeerMessage;
+use shoal_protocol::peer::lease::LeaseId;
+use shoal_protocol::peer::message::PeerMessage;
 use shoal_protocol::spec::Availability;
 use shoal_protocol::write::{Write, WriteError, Written};
 use shoal_protocol::{Key, Time};

@@ -1,7 +1,7 @@
 //! Registry credentials of services. They are stored with each spec, and encrypted before they arrive here.
 
+use shoal_protocol::credentials::registry_auth::HEADER_CHARS_MAX;
 use shoal_protocol::object::{SEAL_BYTES, Sealed};
-use shoal_protocol::registry_auth::HEADER_CHARS_MAX;
 use shoal_protocol::value::{ServiceObject, Value};
 use shoal_protocol::write::{CredentialsChange, WriteError};
 use shoal_protocol::{Key, ServiceId};

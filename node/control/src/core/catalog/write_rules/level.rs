@@ -51,8 +51,8 @@ pub(in crate::core) fn check(to: Level, store: &Store) -> Result<(), WriteError>
 
 #[cfg(test)]
 mod tests {
+    use shoal_protocol::credentials::token::Role;
     use shoal_protocol::spec::Availability;
-    use shoal_protocol::token::Role;
     use shoal_protocol::value::NodeStatus;
     use shoal_protocol::write::Write;
     use shoal_protocol::{NodeId, Stamp};

@@ -4,9 +4,9 @@
 
 use std::net::IpAddr;
 
+use shoal_protocol::credentials::tls::DnsChallenge;
 use shoal_protocol::spec::ServiceSpec;
 use shoal_protocol::spec::schedule::{self, SCHEDULE, Schedule, Trigger, ZONE, trigger_of};
-use shoal_protocol::tls::DnsChallenge;
 use shoal_protocol::value::{Run, Runs, ServiceObject, Value};
 use shoal_protocol::write::WriteError;
 use shoal_protocol::{Key, Level, NodeId, ServiceId, WallTime};

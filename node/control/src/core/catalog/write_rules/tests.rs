@@ -268,7 +268,7 @@ fn a_manager_whose_loss_would_end_the_quorum_is_neither_demoted_nor_removed() {
             .iter()
             .for_each(|id| admit(&mut store, *id, Role::Manager));
         let members = nodes[..voters].to_vec();
-        let set = shoal_protocol::lease::VoterSet {
+        let set = shoal_protocol::peer::lease::VoterSet {
             version: 1,
             members,
             previous: Vec::new(),

@@ -1,7 +1,7 @@
 //! Writes of certificates and ACME accounts. Each is a compare-and-set, so a former holder of the lease cannot undo the
 //! progress of its successor.
 
-use shoal_protocol::tls::{KEYS, TlsChange};
+use shoal_protocol::credentials::tls::{KEYS, TlsChange};
 use shoal_protocol::value::Value;
 use shoal_protocol::write::WriteError;
 

@@ -3,8 +3,8 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use shoal_protocol::credentials::tls::{Certificate, Order, Registration};
 use shoal_protocol::http::AcmeSettings;
-use shoal_protocol::tls::{Certificate, Order, Registration};
 use shoal_protocol::{Key, WallTime};
 
 /// An operation with everything that the shell needs to perform it.

@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
+use shoal_protocol::credentials::tls::{DnsChallenge, Site};
 use shoal_protocol::spec::schedule::{Trigger, trigger_of};
-use shoal_protocol::tls::{DnsChallenge, Site};
 use shoal_protocol::value::{Runs, ServiceObject};
 use shoal_protocol::{Key, ServiceId, WallTime};
 

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use shoal_protocol::WallTime;
-use shoal_protocol::tls::{Account, Certificate, Issuer, Site};
+use shoal_protocol::credentials::tls::{Account, Certificate, Issuer, Site};
 
 use crate::network::http::declared::domain;
 use crate::state::store::Store;

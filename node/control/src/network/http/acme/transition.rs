@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use shoal_protocol::tls::{Account, Backoff, DnsChallenge, Site};
+use shoal_protocol::credentials::tls::{Account, Backoff, DnsChallenge, Site};
 use shoal_protocol::write::Write;
 use shoal_protocol::{NodeId, WallTime};
 use tracing::debug;

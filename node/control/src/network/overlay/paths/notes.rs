@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use shoal_protocol::network::overlay_path::{Obstacle, PathKind};
 use shoal_protocol::object::network::MTU_OPTION;
-use shoal_protocol::overlay_path::{Obstacle, PathKind};
 use shoal_protocol::{Level, NodeId};
 
 use crate::membership::view::Health;

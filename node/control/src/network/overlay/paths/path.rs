@@ -6,7 +6,7 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use shoal_protocol::overlay_path::{Obstacle, PathKey, PathKind};
+use shoal_protocol::network::overlay_path::{Obstacle, PathKey, PathKind};
 use shoal_protocol::{NodeId, Time};
 
 use super::plan::PlannedPeer;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use shoal_protocol::overlay_path::PathKind;
+use shoal_protocol::network::overlay_path::PathKind;
 use shoal_protocol::spec::cluster::DATA_PATH_PORT;
 use shoal_protocol::{Level, NodeId};
 

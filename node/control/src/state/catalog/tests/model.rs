@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use shoal_protocol::catalog::{Ballot, HistoryReport, Position, Proposal};
+use shoal_protocol::peer::catalog::{Ballot, HistoryReport, Position, Proposal};
 use shoal_protocol::{NodeId, Stamp};
 use stateright::{Checker, Model, Property};
 

@@ -1,8 +1,8 @@
 //! Anti-entropy: after any history, replicas get equal states in a bounded number of rounds, with messages that fit
 //! into a frame.
 
-use shoal_protocol::message::{RECORDS_MAX, Summary, SyncMessage};
-use shoal_protocol::token::Role;
+use shoal_protocol::credentials::token::Role;
+use shoal_protocol::peer::message::{RECORDS_MAX, Summary, SyncMessage};
 
 use super::*;
 

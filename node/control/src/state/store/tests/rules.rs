@@ -1,6 +1,6 @@
 //! Single rules of the store: which records are refused or quarantined, which ones count, and how values are read back.
 
-use shoal_protocol::token::Role;
+use shoal_protocol::credentials::token::Role;
 
 use super::repair::repair;
 use super::*;

@@ -5,8 +5,8 @@
 
 use std::collections::BTreeMap;
 
-use shoal_protocol::fence::{Claim, Predecessor};
-use shoal_protocol::lease::SetVersion;
+use shoal_protocol::peer::fence::{Claim, Predecessor};
+use shoal_protocol::peer::lease::SetVersion;
 use shoal_protocol::value::NodeStatus;
 use shoal_protocol::{NodeId, Time};
 

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use shoal_protocol::fence::{Claim, Predecessor};
-use shoal_protocol::lease::{SetVersion, VoterSet};
+use shoal_protocol::peer::fence::{Claim, Predecessor};
+use shoal_protocol::peer::lease::{SetVersion, VoterSet};
 use shoal_protocol::value::NodeStatus;
 use shoal_protocol::{NodeId, Time};
 

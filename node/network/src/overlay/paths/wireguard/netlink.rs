@@ -14,7 +14,7 @@ use netlink_packet_wireguard::{
 use rtnetlink::packet_core::{
     NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload,
 };
-use shoal_protocol::overlay_path::PathKey;
+use shoal_protocol::network::overlay_path::PathKey;
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 

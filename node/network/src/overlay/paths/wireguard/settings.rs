@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use shoal_protocol::overlay_path::PathKey;
+use shoal_protocol::network::overlay_path::PathKey;
 
 use crate::overlay::paths::device::FoundPeer;
 use crate::overlay::router::Block;

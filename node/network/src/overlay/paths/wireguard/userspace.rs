@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use async_trait::async_trait;
 use shoal_protocol::NodeId;
-use shoal_protocol::overlay_path::PathKey;
+use shoal_protocol::network::overlay_path::PathKey;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::time::timeout;

@@ -1,6 +1,6 @@
 use serde_json::json;
+use shoal_protocol::credentials::tls::{Certificate, Issuer, Site, TlsRecord};
 use shoal_protocol::object::Sealed;
-use shoal_protocol::tls::{Certificate, Issuer, Site, TlsRecord};
 use shoal_protocol::write::{CredentialsChange, Write};
 use shoal_protocol::{Key, Level, NodeId, ServiceId, Stamp, Time, WallTime};
 

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::lease::SetVersion;
+use crate::peer::lease::SetVersion;
 use crate::volume::{Fence, Identity};
 
 /// A node's claim to be the primary of a volume.

@@ -10,8 +10,8 @@ use std::net::Ipv4Addr;
 use serde::{Deserialize, Serialize};
 
 use crate::id::{NodeId, ObjectId, ServiceId};
+use crate::network::subnet::Subnet;
 use crate::record::Stamp;
-use crate::subnet::Subnet;
 
 /// Upper bound on the network attachments of one node's standalone containers, which users run with the node's own
 /// engine. Further ones are refused.

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use crate::id::ObjectId;
-use crate::subnet::Subnet;
+use crate::network::subnet::Subnet;
 
 /// A block of IPv6 addresses, such as `fd00:1::/64`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

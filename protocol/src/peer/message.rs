@@ -8,12 +8,12 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use crate::catalog::{Ballot, HistoryReport, Position, Proposal, RequestNumber};
 use crate::codec::{self, CodecError};
-use crate::fence::FenceMessage;
 use crate::id::NodeId;
-use crate::lease::{LeaseId, LeaseMessage, SetVersion};
 use crate::level::Level;
+use crate::peer::catalog::{Ballot, HistoryReport, Position, Proposal, RequestNumber};
+use crate::peer::fence::FenceMessage;
+use crate::peer::lease::{LeaseId, LeaseMessage, SetVersion};
 use crate::record::{Key, Record, Stamp};
 use crate::time::WallTime;
 use crate::write::{Write, WriteError, Written};

@@ -37,6 +37,7 @@ mod rollback;
 mod rollback_record;
 mod selection;
 mod services;
+mod signals;
 #[cfg(test)]
 mod testing;
 mod unchanged_files;

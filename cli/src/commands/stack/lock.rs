@@ -22,10 +22,10 @@ use serde_json::Value;
 use shoal_protocol::docker_api::{Created, File, FileBody, KnownError};
 use shoal_protocol::labels::table;
 use shoal_protocol::stack::{LOCK_EXPIRY as EXPIRY, PHASE_BUILDING, PHASE_PLANNING, PHASE_WRITING};
-use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 
+use super::signals::interrupted;
 use crate::client::{Client, escape};
 use crate::error::CliError;
 use crate::filter::{Filter, query};
@@ -157,21 +157,6 @@ pub(super) async fn hold<T>(
     }
     lock.release().await;
     result
-}
-
-/// Waits for SIGINT or SIGTERM. SIGHUP is not handled, since `nohup` may have set it to be ignored.
-pub(super) async fn interrupted() -> CliError {
-    let mut listeners = [SignalKind::interrupt(), SignalKind::terminate()].map(signal);
-    let [Ok(interrupt), Ok(terminate)] = &mut listeners else {
-        return CliError::Failed("failed to listen for signals".to_owned());
-    };
-
-    let signal = tokio::select! {
-        _ = interrupt.recv() => SignalKind::interrupt(),
-        _ = terminate.recv() => SignalKind::terminate(),
-    };
-    // Shells use this exit status for a process that was killed by a signal.
-    CliError::Exited(128 + signal.as_raw_value() as u8)
 }
 
 impl Lock<'_> {

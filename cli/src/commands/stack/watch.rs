@@ -13,7 +13,7 @@ use super::cluster::Cluster;
 use super::copier::Copier;
 use super::narrator::Narrator;
 use super::project::StackArg;
-use super::{history_record, lock, releases};
+use super::{history_record, releases, signals};
 use crate::client::{Client, Target};
 use crate::error::CliError;
 use crate::output::warn;
@@ -169,7 +169,7 @@ impl Watcher<'_> {
                 self.narrator.finish_displays();
                 return end;
             }
-            signal = lock::interrupted() => signal,
+            signal = signals::interrupted() => signal,
         };
 
         self.narrator.finish_displays();

@@ -1,7 +1,9 @@
 use proptest::prelude::*;
 use serde_json::json;
+use shoal_protocol::credentials::token::Role;
 use shoal_protocol::object::{FileSpec, Kind, network::NetworkSpec};
-use shoal_protocol::{ClusterId, ObjectId, Stamp};
+use shoal_protocol::spec::{Availability, NodeSpec, ServiceSpec};
+use shoal_protocol::{ClusterId, ObjectId, ServiceId, Stamp};
 
 use super::*;
 

@@ -20,7 +20,7 @@ pub enum Role {
     /// The requests that its successor fails.
     Reserve,
     /// None from visitors, because it has not responded successfully.
-    Held,
+    Gated,
 }
 
 /// How a proxy judges a backend.

@@ -302,7 +302,7 @@ impl Drop for Stopwatch {
     }
 }
 
-/// Chooses a backend that is neither in `tried` nor held. During an update only the load counts, so that a new version
+/// Chooses a backend that is neither in `tried` nor gated. During an update only the load counts, so that a new version
 /// gets enough requests to be judged, even if it is slow or distant.
 pub(crate) fn choose(
     all: &[Arc<Upstream>],
@@ -312,7 +312,7 @@ pub(crate) fn choose(
     now: Instant,
 ) -> Option<Selected> {
     let describe = |upstream: &Arc<Upstream>| {
-        if tried.contains(&upstream.endpoint) || upstream.role() == Role::Held {
+        if tried.contains(&upstream.endpoint) || upstream.role() == Role::Gated {
             return None;
         }
         Some(upstream.candidate(is_updating, now))

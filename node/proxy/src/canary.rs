@@ -184,9 +184,9 @@ pub(crate) async fn check(shared: Arc<Shared>, route: Route) -> Outcome {
     // A release may have broken the old version on purpose, as by a new password. Then its successor counts.
     let outcome = check_backend(&shared, &route, backend).await;
     let mut backends = route.backends.iter();
-    let held = backends.find(|backend| backend.rollout.role == Role::Held && !backend.suspect);
-    match (outcome, held) {
-        (Outcome::Status(500..), Some(held)) => check_backend(&shared, &route, held).await,
+    let gated = backends.find(|backend| backend.rollout.role == Role::Gated && !backend.suspect);
+    match (outcome, gated) {
+        (Outcome::Status(500..), Some(gated)) => check_backend(&shared, &route, gated).await,
         (outcome, _) => outcome,
     }
 }

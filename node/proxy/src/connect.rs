@@ -89,7 +89,7 @@ fn choose(
 
 /// Returns whether a request on a sticky route may stay with the backend that its cookie names.
 fn is_usable(backend: &Upstream) -> bool {
-    !backend.is_suspect() && backend.failure().is_none() && backend.role() != Role::Held
+    !backend.is_suspect() && backend.failure().is_none() && backend.role() != Role::Gated
 }
 
 /// Returns a connection for a request that has failed, to a backend that is not `avoided` if there is one. It is a new
@@ -102,7 +102,7 @@ pub(crate) async fn reconnect(
     let has_other = route
         .upstreams
         .iter()
-        .any(|upstream| !avoided.contains(&upstream.endpoint) && upstream.role() != Role::Held);
+        .any(|upstream| !avoided.contains(&upstream.endpoint) && upstream.role() != Role::Gated);
     let tried = if has_other { avoided } else { Vec::new() };
     Box::pin(connect(worker, route, None, tried, Duration::ZERO)).await
 }

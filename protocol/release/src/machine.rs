@@ -383,7 +383,7 @@ impl Release {
                     true
                 }
                 (Some(written), Some(service)) if written.is_seen() => {
-                    step.is_migration || serves(service) || routes::has_only_held_canaries(service)
+                    step.is_migration || serves(service) || routes::has_only_gated_canaries(service)
                 }
                 _ => false,
             };

@@ -133,7 +133,7 @@ pub(crate) fn may_be_needed(service: &ServiceState) -> bool {
 
 /// Returns true if the new tasks of a site run, but none has passed its guard. While the old ones fail, checks go to the new
 /// ones, so a failure then shows that neither version works.
-pub(crate) fn has_only_held_canaries(service: &ServiceState) -> bool {
+pub(crate) fn has_only_gated_canaries(service: &ServiceState) -> bool {
     let slots = Slots::of(service, Intent::Update);
     let has_routes = labels::of_routes(&service.spec.labels).next().is_some();
     has_routes && slots.count(is_running) > 0 && slots.count(|task| task.is_serving) == 0

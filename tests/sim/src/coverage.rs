@@ -51,7 +51,7 @@ pub enum Situation {
 
     // Releases.
     CanaryPassed,
-    CanaryHeldBack,
+    CanaryGated,
     CanaryFailed,
     ReleaseCompleted,
     SlowReleaseCompleted,

@@ -140,7 +140,7 @@ fn assign_roles(endpoints: &mut [Endpoint<'_>], update: u64, verdicts: &Verdicts
             Some(Verdict::Passed) => {}
             // No old task could serve in its place, and its verdict may have been lost with an ingress node.
             None if !has_old_tasks => {}
-            Some(_) | None => endpoint.role = Role::Held,
+            Some(_) | None => endpoint.role = Role::Gated,
         }
     }
     ensure_served(endpoints);
@@ -150,7 +150,7 @@ fn assign_roles(endpoints: &mut [Endpoint<'_>], update: u64, verdicts: &Verdicts
 fn hold_rejected(endpoints: &mut [Endpoint<'_>], template: &str) {
     for endpoint in endpoints.iter_mut() {
         if !endpoint.task.template.matches(template) {
-            endpoint.role = Role::Held;
+            endpoint.role = Role::Gated;
         }
     }
     ensure_served(endpoints);
@@ -171,7 +171,7 @@ fn ensure_served(endpoints: &mut [Endpoint<'_>]) {
 #[cfg(test)]
 mod tests {
     use Readiness::{Healthy, Suspect};
-    use Role::{Held, Reserve, Serving};
+    use Role::{Gated, Reserve, Serving};
     use shoal_protocol::{TaskId, WallTime};
 
     use super::*;
@@ -232,15 +232,15 @@ mod tests {
     fn a_new_task_takes_the_traffic_of_its_predecessor_only_while_it_has_passed() {
         let tasks = [(1, NEW, Healthy), (1, OLD, Healthy), (2, OLD, Healthy)];
         for (verdict, want) in [
-            (None, [Held, Serving, Serving]),
+            (None, [Gated, Serving, Serving]),
             (
                 Some(Verdict::Waiting("500".into())),
-                [Held, Serving, Serving],
+                [Gated, Serving, Serving],
             ),
             (Some(Verdict::Passed), [Serving, Reserve, Serving]),
             (
                 Some(Verdict::Failed("500".into())),
-                [Held, Serving, Serving],
+                [Gated, Serving, Serving],
             ),
         ] {
             assert_eq!(roles(&tasks, verdict), want);
@@ -254,19 +254,19 @@ mod tests {
     }
 
     #[test]
-    fn a_new_replica_is_held_too() {
+    fn a_new_replica_is_gated_too() {
         assert_eq!(
             roles(&[(1, NEW, Healthy), (2, OLD, Healthy)], None),
-            [Held, Serving]
+            [Gated, Serving]
         );
     }
 
     #[test]
-    fn a_rejected_task_is_held_during_the_rollback_unless_it_is_the_only_one() {
+    fn a_rejected_task_is_gated_during_the_rollback_unless_it_is_the_only_one() {
         let tasks = [(1, NEW, Healthy), (2, OLD, Healthy)];
         assert_eq!(
             roles_by(&tasks, |all| hold_rejected(all, "v1")),
-            [Held, Serving]
+            [Gated, Serving]
         );
         assert_eq!(
             roles_by(&tasks[..1], |all| hold_rejected(all, "v1")),
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn the_only_task_is_never_held() {
+    fn the_only_task_is_never_gated() {
         assert_eq!(
             roles(&[(1, NEW, Healthy)], Some(Verdict::Waiting("503".into()))),
             [Serving]

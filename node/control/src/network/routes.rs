@@ -51,7 +51,7 @@ pub struct Backend {
     pub port: u16,
     /// True if the node is suspect; the backend is then used only if no other one is left.
     pub suspect: bool,
-    /// False if the task is held back or in reserve. It then keeps its connections and flows, but gets no new ones.
+    /// False if the task is gated or in reserve. It then keeps its connections and flows, but gets no new ones.
     pub is_serving: bool,
 }
 

@@ -42,7 +42,7 @@ pub type Service<'a> = (ServiceId, &'a ServiceSpec);
 
 /// Data that a service has on one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Held {
+pub struct StoredData {
     /// The storage, with its templates expanded. For an image's volume, the target is empty until a task reports it.
     pub mount: DataMount,
     /// The slot that mounts it.
@@ -54,26 +54,30 @@ pub struct Held {
 }
 
 /// Returns the existing data of a service.
-pub fn of_service(store: &Store, service: Service<'_>) -> Vec<Held> {
+pub fn of_service(store: &Store, service: Service<'_>) -> Vec<StoredData> {
     let (_, spec) = service;
-    let mut held = Vec::new();
+    let mut stored = Vec::new();
     for mount in &spec.task_template.container_spec.mounts {
         let Some(data) = mount.data() else {
             continue;
         };
         match &data.storage {
-            Storage::HostPath(_) => held.extend(in_host_path(store, service, mount)),
-            Storage::Volume(_) if !mount.is_local_volume() => held.push(Held::anywhere(data)),
-            storage if storage.is_template() => held.extend(in_slot_volumes(store, service, mount)),
-            Storage::Volume(_) => held.extend(in_volume(store, service, &data, false)),
+            Storage::HostPath(_) => stored.extend(in_host_path(store, service, mount)),
+            Storage::Volume(_) if !mount.is_local_volume() => {
+                stored.push(StoredData::anywhere(data))
+            }
+            storage if storage.is_template() => {
+                stored.extend(in_slot_volumes(store, service, mount))
+            }
+            Storage::Volume(_) => stored.extend(in_volume(store, service, &data, false)),
         }
     }
 
     for (name, target) in image_volumes(store, service) {
         let data = DataMount::of_volume(name, target);
-        held.extend(in_volume(store, service, &data, true));
+        stored.extend(in_volume(store, service, &data, true));
     }
-    held
+    stored
 }
 
 /// Returns the volumes that a service keeps for its image, each with its path in the container. If no task has reported
@@ -147,7 +151,7 @@ fn mount_at<'a>(spec: &'a ServiceSpec, path: &str) -> Option<&'a Mount> {
         .max_by_key(|mount| clean_path(&mount.target).len())
 }
 
-impl Held {
+impl StoredData {
     /// Describes data that is not tied to a known node.
     fn anywhere(mount: DataMount) -> Self {
         Self {
@@ -187,7 +191,7 @@ fn in_volume(
     (id, spec): Service<'_>,
     data: &DataMount,
     is_of_image: bool,
-) -> Vec<Held> {
+) -> Vec<StoredData> {
     let name = data.storage.name();
     let mut places: BTreeMap<NodeId, SlotName> = BTreeMap::new();
     if let Some(record) = store.volume(name)
@@ -207,35 +211,35 @@ fn in_volume(
         }
     }
 
-    let mut held = Vec::new();
+    let mut stored = Vec::new();
     for (node, slot) in places {
-        held.push(Held {
+        stored.push(StoredData {
             mount: data.clone(),
             slot,
             node: Some(node),
             is_of_image,
         });
     }
-    held.sort_by_key(|held| held.slot);
-    held
+    stored.sort_by_key(|stored| stored.slot);
+    stored
 }
 
 /// Locates the volumes behind a template, including those of slots that do not currently exist.
-fn in_slot_volumes(store: &Store, service: Service<'_>, mount: &Mount) -> Vec<Held> {
-    let mut held = Vec::new();
+fn in_slot_volumes(store: &Store, service: Service<'_>, mount: &Mount) -> Vec<StoredData> {
+    let mut stored = Vec::new();
     for node in store.listed() {
         let Some(status) = store.node_status(node) else {
             continue;
         };
         for name in status.volumes.keys() {
             if let Some(slot) = slot_of_volume(store, service, mount, node, name) {
-                held.extend(held_by_slot(store, service, mount, slot, node));
+                stored.extend(stored_by_slot(store, service, mount, slot, node));
             }
         }
     }
 
-    held.sort_by_key(|held| held.slot);
-    held
+    stored.sort_by_key(|stored| stored.slot);
+    stored
 }
 
 /// Returns the slot for which a template expands to `volume` on `node`. Tries each number in the name as a replica.
@@ -262,11 +266,11 @@ fn slot_of_volume(
 
 /// Locates a host path. Returns nothing if the tasks found no directory on their nodes' disks (for example, for a
 /// configuration file), unless the service declares that it waits for shared storage.
-fn in_host_path(store: &Store, service: Service<'_>, mount: &Mount) -> Vec<Held> {
+fn in_host_path(store: &Store, service: Service<'_>, mount: &Mount) -> Vec<StoredData> {
     let (id, spec) = service;
     // Without tasks, no report tells whether the path holds data or on which node, so it is assumed to hold some.
     if spec.tasks_at_once() == Some(0) {
-        return Vec::from_iter(mount.data().map(Held::anywhere));
+        return Vec::from_iter(mount.data().map(StoredData::anywhere));
     }
 
     let holds_data = writers::has_shared_storage(&spec.labels) || keeps_data(store, id);
@@ -274,17 +278,17 @@ fn in_host_path(store: &Store, service: Service<'_>, mount: &Mount) -> Vec<Held>
         return Vec::new();
     }
 
-    let mut held: Vec<Held> = Vec::new();
+    let mut stored: Vec<StoredData> = Vec::new();
     for (slot, node) in last_nodes(store, id) {
-        if let Some(next) = held_by_slot(store, service, mount, slot, node)
-            && !held
+        if let Some(next) = stored_by_slot(store, service, mount, slot, node)
+            && !stored
                 .iter()
                 .any(|other| other.node == next.node && other.mount == next.mount)
         {
-            held.push(next);
+            stored.push(next);
         }
     }
-    held
+    stored
 }
 
 /// Returns true if a task of a service has written to a directory of its node.
@@ -299,15 +303,15 @@ fn keeps_data(store: &Store, service: ServiceId) -> bool {
 }
 
 /// Returns the data that a mount holds for one slot on one node, with its template expanded.
-fn held_by_slot(
+fn stored_by_slot(
     store: &Store,
     service: Service<'_>,
     mount: &Mount,
     slot: SlotName,
     node: NodeId,
-) -> Option<Held> {
+) -> Option<StoredData> {
     let context = context(store, service, slot, Some(node));
-    Some(Held {
+    Some(StoredData {
         mount: expand_source(mount, &context)?.data()?,
         slot,
         node: Some(node),

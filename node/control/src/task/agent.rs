@@ -472,7 +472,7 @@ impl Agent {
     /// Returns the reason why a task may not start yet, if another one writes to its data.
     fn other_writer(&self, task: TaskId) -> Option<String> {
         let entry = self.tasks.get(&task)?;
-        // Only the start is held back. A task that is already past it is not stopped for another writer.
+        // Only the start is delayed. A task that is already past it is not stopped for another writer.
         if entry.life.status.state > TaskState::Ready {
             return None;
         }
@@ -503,7 +503,7 @@ impl Agent {
         let held: BTreeMap<_, (&TaskId, &Entry)> = self
             .tasks
             .iter()
-            .filter_map(|(id, entry)| Some((entry.held_back_slot()?, (id, entry))))
+            .filter_map(|(id, entry)| Some((entry.staged_slot()?, (id, entry))))
             .collect();
 
         let mut allocations = Vec::new();
@@ -700,8 +700,8 @@ impl Entry {
         }
     }
 
-    /// Returns the slot of a task that is held back in the state `ready`.
-    fn held_back_slot(&self) -> Option<(ServiceId, SlotName)> {
+    /// Returns the slot of a task that is staged in the state `ready`.
+    fn staged_slot(&self) -> Option<(ServiceId, SlotName)> {
         let wanted = self
             .wanted
             .as_ref()
@@ -751,7 +751,7 @@ impl Entry {
             .collect();
 
         // A predecessor may still run and use the same volumes and ports, so this task is only checked for now.
-        if self.held_back_slot().is_some() {
+        if self.staged_slot().is_some() {
             // `Agent::advance` fills in the ports, which depend on the other tasks.
             let new_ports = Vec::new();
             return Some(DriverCall::Check { plan, new_ports });

@@ -53,7 +53,7 @@ async fn a_miss_is_repeated_on_the_other_version_and_the_better_response_wins() 
 async fn nothing_is_repeated_if_it_has_an_effect_or_there_is_no_other_version_to_ask() {
     for (route, request) in [
         (updating(Role::Serving, Role::Reserve, Scrutiny::None), POST),
-        (updating(Role::Held, Role::Serving, Scrutiny::None), GET),
+        (updating(Role::Gated, Role::Serving, Scrutiny::None), GET),
         (route(&[1, 2]), GET),
     ] {
         let mut fixture = Fixture::new(route);
@@ -81,14 +81,14 @@ async fn a_slow_request_stays_with_the_new_task_until_the_timeout_of_its_route()
 }
 
 #[tokio::test]
-async fn a_held_task_gets_only_probes_until_it_passes() {
+async fn a_gated_task_gets_only_probes_until_it_passes() {
     let limits = Limits {
         probe_interval: SHORT,
         ..Limits::default()
     };
-    let mut held = updating(Role::Held, Role::Serving, Scrutiny::Probed);
-    held.path = "/shop".into();
-    let mut fixture = Fixture::with(table(held), Scheme::Http, limits);
+    let mut gated = updating(Role::Gated, Role::Serving, Scrutiny::Probed);
+    gated.path = "/shop".into();
+    let mut fixture = Fixture::with(table(gated), Scheme::Http, limits);
 
     let (task, head, mut probe) = fixture.backend().await;
     assert!(task == NEW && head.starts_with("GET /shop/ "), "{head}");

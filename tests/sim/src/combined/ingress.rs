@@ -81,7 +81,7 @@ impl Proxy {
             let (verdict, situation) = match judge.verdict().cloned() {
                 Some(judge::Verdict::Passed) => (Verdict::Passed, Situation::CanaryPassed),
                 Some(judge::Verdict::Waiting(cause)) => {
-                    (Verdict::Waiting(cause), Situation::CanaryHeldBack)
+                    (Verdict::Waiting(cause), Situation::CanaryGated)
                 }
                 Some(judge::Verdict::Failed(cause)) => {
                     (Verdict::Failed(cause), Situation::CanaryFailed)

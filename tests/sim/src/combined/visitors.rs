@@ -70,7 +70,7 @@ impl Visitors {
         };
 
         let served = request(Role::Serving).unwrap_or(REFUSED);
-        let outcome = match request(Role::Held) {
+        let outcome = match request(Role::Gated) {
             Some(held) if matches!(served, Outcome::Status(500..)) => held,
             Some(_) | None => served,
         };

@@ -109,7 +109,7 @@ fn start_canary(sim: &mut Sim, mut spec: Value) -> (TaskId, TaskId) {
 }
 
 #[test]
-fn no_path_leads_to_a_task_that_is_held_back_or_in_reserve() {
+fn no_path_leads_to_a_task_that_is_gated_or_in_reserve() {
     let (mut sim, spec) = deploy(0);
     let (canary, old) = start_canary(&mut sim, spec);
     for host in sim.hosts() {
@@ -131,7 +131,7 @@ fn no_path_leads_to_a_task_that_is_held_back_or_in_reserve() {
 }
 
 #[test]
-fn a_canary_is_held_back_for_90_s_whichever_node_holds_the_lease_and_whatever_its_clock_says() {
+fn a_canary_is_gated_for_90_s_whichever_node_holds_the_lease_and_whatever_its_clock_says() {
     let mut tried = 0;
     for seed in 0..10 {
         let (mut sim, spec) = deploy(seed);

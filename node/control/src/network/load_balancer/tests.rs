@@ -238,7 +238,7 @@ proptest! {
 }
 
 #[test]
-fn a_backend_that_is_held_back_or_in_reserve_gets_no_new_connection() {
+fn a_backend_that_is_gated_or_in_reserve_gets_no_new_connection() {
     let mut route = route(&[(1, 1, false), (2, 2, true)]);
     route.backends.get_mut(&TaskId(1)).unwrap().is_serving = false;
 

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use shoal_protocol::value::{Slot, SlotTask};
 
-use super::slot::{is_held_back, should_run};
+use super::slot::{is_staged, should_run};
 
 /// Upper bound on the tasks that a slot keeps beside its newest one. Overlapping events would otherwise accumulate
 /// tasks.
@@ -43,7 +43,7 @@ fn assert_valid_task(old: &SlotTask, new: &SlotTask) {
     assert_eq!(old.node, new.node, "a task keeps its node");
     assert_eq!(old.index, new.index, "a placed task keeps its version");
     assert!(
-        is_held_back(old) || !is_held_back(new),
-        "a task that may have started is not held back again: {new:?}"
+        is_staged(old) || !is_staged(new),
+        "a task that may have started is not staged again: {new:?}"
     );
 }

@@ -16,8 +16,8 @@ pub(super) fn should_run(task: &SlotTask) -> bool {
     task.desired <= TaskState::Running
 }
 
-/// Returns whether a task is held back: prepared, but not started until the other tasks of its slot have ended.
-pub(super) fn is_held_back(task: &SlotTask) -> bool {
+/// Returns whether a task is staged: prepared, but not started until the other tasks of its slot have ended.
+pub(super) fn is_staged(task: &SlotTask) -> bool {
     task.desired == TaskState::Ready
 }
 

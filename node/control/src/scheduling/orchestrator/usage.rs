@@ -50,12 +50,12 @@ pub fn occupy<'a>(
     }
 }
 
-/// Returns whether a task is held back, or was cancelled before it started. The node of a cancelled successor may still
+/// Returns whether a task is staged, or was cancelled before it started. The node of a cancelled successor may still
 /// reserve resources for it.
 fn has_not_started(task: &SlotTask, report: Option<&TaskReport>) -> bool {
     let is_cancelled =
         !slot::should_run(task) && report.is_some_and(|report| report.state <= TaskState::Ready);
-    slot::is_held_back(task) || is_cancelled
+    slot::is_staged(task) || is_cancelled
 }
 
 /// Returns the resources that a task with these `reservations` uses on its node.

@@ -65,7 +65,7 @@ fn adopt_into(
     Some(slot)
 }
 
-/// Returns whether a task is held back, has no live node, or has ended.
+/// Returns whether a task is staged, has no live node, or has ended.
 fn is_out_of_service(store: &Store, task: &SlotTask, cluster: &Cluster) -> bool {
     let node = task.node.and_then(|node| cluster.nodes.get(&node));
     task.desired == TaskState::Ready

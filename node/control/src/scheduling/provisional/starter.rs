@@ -181,7 +181,7 @@ impl Starter {
         }
 
         match situation.state(task).filter(|state| state.is_terminal()) {
-            // The task is fenced or held back. It has not ended, so the restart policy does not apply.
+            // The task is fenced or staged. It has not ended, so the restart policy does not apply.
             None => true,
             Some(TaskState::Rejected) => self.has_ended_for(task.id, REJECTED_DELAY, now),
             Some(state) => {
@@ -232,7 +232,7 @@ fn need<'a>(situation: Situation<'_>, slot: &'a Slot, fenced: &BTreeSet<TaskId>)
         return Need::Nothing;
     }
 
-    // A successor that was held back will never be told to start. Its node starts it once the predecessor there has
+    // A successor that was staged will never be told to start. Its node starts it once the predecessor there has
     // ended; otherwise it counts as lost.
     if let Some(held) = stranded_successor(situation, slot) {
         return Need::Restart(held);
@@ -247,7 +247,7 @@ fn need<'a>(situation: Situation<'_>, slot: &'a Slot, fenced: &BTreeSet<TaskId>)
     }
 }
 
-/// Returns the tasks of a slot that should run and are not held back.
+/// Returns the tasks of a slot that should run and are not staged.
 fn wanted_tasks(slot: &Slot) -> impl Iterator<Item = &SlotTask> {
     slot.current()
         .filter(|task| task.desired == TaskState::Running)

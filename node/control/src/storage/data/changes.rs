@@ -16,7 +16,7 @@ use shoal_protocol::spec::{Mount, ServiceSpec};
 
 use super::usage::Usage;
 use super::{
-    FIRST_SLOT, Held, Service, context, covering_mount, holders, image_volumes, mount_at,
+    FIRST_SLOT, Service, StoredData, context, covering_mount, holders, image_volumes, mount_at,
     of_service, unnamed_volumes, writers,
 };
 use crate::scheduler::{Node, Request};
@@ -30,9 +30,10 @@ pub fn compare(store: &Store, before: Service<'_>, after: Service<'_>) -> Vec<St
         after,
         copied: BTreeSet::new(),
     };
-    let held = of_service(store, before);
-    held.iter()
-        .filter_map(|held| comparison.change(held))
+    let stored = of_service(store, before);
+    stored
+        .iter()
+        .filter_map(|stored| comparison.change(stored))
         .collect()
 }
 
@@ -89,12 +90,12 @@ struct Comparison<'a> {
 }
 
 impl Comparison<'_> {
-    /// Describes why tasks of the new spec would not see all of `held`. Returns `None` if there is nothing to report.
-    fn change(&mut self, held: &Held) -> Option<StorageChange> {
+    /// Describes why tasks of the new spec would not see all of `stored`. Returns `None` if there is nothing to report.
+    fn change(&mut self, stored: &StoredData) -> Option<StorageChange> {
         let (_, after) = self.after;
         // A replica that is scaled away has no next task to compare with. The first slot is compared even at 0
         // replicas, so that a change of storage is also reported for a stopped service.
-        if let SlotName::Replica(number @ 2..) = held.slot
+        if let SlotName::Replica(number @ 2..) = stored.slot
             && after
                 .tasks_at_once()
                 .is_some_and(|tasks| u64::from(number) > tasks)
@@ -102,15 +103,17 @@ impl Comparison<'_> {
             return None;
         }
 
-        let next = self.next_mount(held);
-        let (message, copy) = if self.is_same_storage(held, next.as_ref()) {
-            let message = self.hidden_part(held).or_else(|| self.other_node(held))?;
+        let next = self.next_mount(stored);
+        let (message, copy) = if self.is_same_storage(stored, next.as_ref()) {
+            let message = self
+                .hidden_part(stored)
+                .or_else(|| self.other_node(stored))?;
             (message, None)
-        } else if let Some(message) = self.ignored_options(held, next.as_ref()) {
+        } else if let Some(message) = self.ignored_options(stored, next.as_ref()) {
             (message, None)
         } else {
-            let copy = next.as_ref().and_then(|next| self.copy(held, next));
-            (self.replacement(held, next.as_ref()), copy)
+            let copy = next.as_ref().and_then(|next| self.copy(stored, next));
+            (self.replacement(stored, next.as_ref()), copy)
         };
 
         Some(StorageChange {
@@ -120,46 +123,51 @@ impl Comparison<'_> {
         })
     }
 
-    /// Returns the mount of the new spec that provides the path of `held`, with its template expanded.
-    fn next_mount(&self, held: &Held) -> Option<Mount> {
+    /// Returns the mount of the new spec that provides the path of `stored`, with its template expanded.
+    fn next_mount(&self, stored: &StoredData) -> Option<Mount> {
         let (id, before) = self.before;
         let owner = Owner::of(id, &before.name, &before.labels);
         let (_, after) = self.after;
-        let mount = covering_mount(after, &owner, held.mount.storage.name(), &held.mount.target)?;
+        let mount = covering_mount(
+            after,
+            &owner,
+            stored.mount.storage.name(),
+            &stored.mount.target,
+        )?;
 
-        let context = context(self.store, self.after, held.slot, held.node);
+        let context = context(self.store, self.after, stored.slot, stored.node);
         Some(expand_source(mount, &context).unwrap_or_else(|| mount.clone()))
     }
 
-    /// Returns whether the new spec has the same storage at the path of `held`. `next` is its mount for that path.
-    fn is_same_storage(&self, held: &Held, next: Option<&Mount>) -> bool {
+    /// Returns whether the new spec has the same storage at the path of `stored`. `next` is its mount for that path.
+    fn is_same_storage(&self, stored: &StoredData, next: Option<&Mount>) -> bool {
         let Some(next) = next else {
             // Without a mount, only an image's volume stays, and only if the new spec keeps it under the same name.
             let (id, after) = self.after;
             let owner = Owner::of(id, &after.name, &after.labels);
             return are_kept(&after.labels, FIRST_SLOT)
-                && held.is_of_image
-                && owner.has(held.mount.storage.name());
+                && stored.is_of_image
+                && owner.has(stored.mount.storage.name());
         };
 
         next.storage().is_some_and(|mounted| {
-            mounted.storage == held.mount.storage
-                && mounted.subpath == held.mount.subpath
-                && has_same_target(held, &mounted)
+            mounted.storage == stored.mount.storage
+                && mounted.subpath == stored.mount.subpath
+                && has_same_target(stored, &mounted)
         })
     }
 
     /// Describes an attempt to change a volume's device. As in Docker, an existing volume keeps its options.
-    fn ignored_options(&self, held: &Held, next: Option<&Mount>) -> Option<String> {
+    fn ignored_options(&self, stored: &StoredData, next: Option<&Mount>) -> Option<String> {
         let (_, before) = self.before;
-        let present = mount_at(before, &held.mount.target)?;
+        let present = mount_at(before, &stored.mount.target)?;
         let next = next?;
         if !next.is_named_volume() || next.source != present.source {
             return None;
         }
 
         let wanted = next.storage()?.storage;
-        if wanted == held.mount.storage {
+        if wanted == stored.mount.storage {
             return None;
         }
 
@@ -167,15 +175,15 @@ impl Comparison<'_> {
             "volume {} keeps the options with which it was created, so its data stays in {}, but other nodes would \
              use {wanted}; give the volume another name to change its options",
             next.source,
-            self.describe(held)
+            self.describe(stored)
         ))
     }
 
     /// Describes a path whose storage is replaced.
-    fn replacement(&self, held: &Held, next: Option<&Mount>) -> String {
+    fn replacement(&self, stored: &StoredData, next: Option<&Mount>) -> String {
         let (_, after) = self.after;
-        let old = self.describe(held);
-        let path = match (held.mount.target.as_str(), next) {
+        let old = self.describe(stored);
+        let path = match (stored.mount.target.as_str(), next) {
             ("", Some(next)) => next.target.as_str(),
             ("", None) => "a directory of its image",
             (target, _) => target,
@@ -183,7 +191,7 @@ impl Comparison<'_> {
 
         let mut mounts = after.data_mounts();
         if let Some(moved) = mounts.find(|mount| {
-            mount.storage == held.mount.storage && mount.subpath == held.mount.subpath
+            mount.storage == stored.mount.storage && mount.subpath == stored.mount.subpath
         }) {
             return format!(
                 "{old} moves from {path} to {}; a process that looks for its data in {path} starts without it",
@@ -193,7 +201,7 @@ impl Comparison<'_> {
 
         let new = match next.and_then(Mount::storage) {
             None => "is no longer kept".to_owned(),
-            Some(new) if new.storage == held.mount.storage => {
+            Some(new) if new.storage == stored.mount.storage => {
                 "gets another part of the same storage".to_owned()
             }
             Some(DataMount {
@@ -206,12 +214,12 @@ impl Comparison<'_> {
     }
 
     /// Describes a new mount that hides a directory within the data.
-    fn hidden_part(&self, held: &Held) -> Option<String> {
+    fn hidden_part(&self, stored: &StoredData) -> Option<String> {
         let (_, before) = self.before;
         let (_, after) = self.after;
         let inner = after.data_mounts().find(|mount| {
-            !has_same_target(held, mount)
-                && Path::new(&mount.target).starts_with(&held.mount.target)
+            !has_same_target(stored, mount)
+                && Path::new(&mount.target).starts_with(&stored.mount.target)
                 && is_new_target(before, mount)
         })?;
 
@@ -219,26 +227,28 @@ impl Comparison<'_> {
             "{} gets {}, which hides what {} has at that path",
             inner.target,
             inner.storage,
-            self.describe(held)
+            self.describe(stored)
         ))
     }
 
     /// Describes new constraints that exclude the node with the data.
-    fn other_node(&self, held: &Held) -> Option<String> {
-        let node = held.node?;
+    fn other_node(&self, stored: &StoredData) -> Option<String> {
+        let node = stored.node?;
         // Only a node that this change excludes is reported.
         if self.may_run_on(self.after, node) || !self.may_run_on(self.before, node) {
             return None;
         }
 
         let (_, after) = self.after;
-        let old = self.describe(held);
-        match &held.mount.storage {
+        let old = self.describe(stored);
+        match &stored.mount.storage {
             Storage::HostPath(_) if writers::has_shared_storage(&after.labels) => None,
-            Storage::Volume(name) if after.shares_volumes() && !held.is_of_image => Some(format!(
-                "its constraints exclude the node with its data, which is in {old}; run 'shoal volume move {name} \
+            Storage::Volume(name) if after.shares_volumes() && !stored.is_of_image => {
+                Some(format!(
+                    "its constraints exclude the node with its data, which is in {old}; run 'shoal volume move {name} \
                  NODE' to move the data"
-            )),
+                ))
+            }
             Storage::Volume(_) | Storage::HostPath(_) => Some(format!(
                 "its constraints move it to another node, where it starts without its data; the data stays in {old}"
             )),
@@ -246,11 +256,11 @@ impl Comparison<'_> {
     }
 
     /// Returns the copy that would bring the data into the new mount, if a simple one exists.
-    fn copy(&mut self, held: &Held, next: &Mount) -> Option<DataCopy> {
-        let node = held.node?;
+    fn copy(&mut self, stored: &StoredData, next: &Mount) -> Option<DataCopy> {
+        let node = stored.node?;
         let mounted = next.storage()?;
-        let is_whole = held.mount.subpath.is_empty() && mounted.subpath.is_empty();
-        if !next.is_local_volume() || !is_whole || !has_same_target(held, &mounted) {
+        let is_whole = stored.mount.subpath.is_empty() && mounted.subpath.is_empty();
+        if !next.is_local_volume() || !is_whole || !has_same_target(stored, &mounted) {
             return None;
         }
 
@@ -273,7 +283,7 @@ impl Comparison<'_> {
         Some(DataCopy {
             node_id: node.to_string(),
             hostname: self.store.hostname_or_id(node),
-            source: match held.mount.storage.clone() {
+            source: match stored.mount.storage.clone() {
                 Storage::Volume(name) => CopySource::Volume(name),
                 Storage::HostPath(path) => CopySource::HostPath(path),
             },
@@ -294,9 +304,9 @@ impl Comparison<'_> {
         })
     }
 
-    fn describe(&self, held: &Held) -> String {
-        let storage = &held.mount.storage;
-        match held.node {
+    fn describe(&self, stored: &StoredData) -> String {
+        let storage = &stored.mount.storage;
+        match stored.node {
             Some(node) => format!("{storage} on node {}", self.store.hostname_or_id(node)),
             None => storage.to_string(),
         }
@@ -308,7 +318,7 @@ fn is_new_target(before: &ServiceSpec, mount: &DataMount) -> bool {
     mount_at(before, &mount.target).is_none_or(|old| clean_path(&old.target) != mount.target)
 }
 
-/// Returns true if `mount` is at the path of `held`. If that path is unknown, the volume's name has already matched.
-fn has_same_target(held: &Held, mount: &DataMount) -> bool {
-    held.mount.target.is_empty() || held.mount.target == mount.target
+/// Returns true if `mount` is at the path of `stored`. If that path is unknown, the volume's name has already matched.
+fn has_same_target(stored: &StoredData, mount: &DataMount) -> bool {
+    stored.mount.target.is_empty() || stored.mount.target == mount.target
 }

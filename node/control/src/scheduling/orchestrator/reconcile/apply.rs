@@ -9,7 +9,7 @@ use super::Reconciler;
 use crate::scheduling::orchestrator::fate::{Fate, Reason, Stage};
 use crate::scheduling::orchestrator::invariants::PREDECESSORS_MAX;
 use crate::scheduling::orchestrator::slot::{
-    self, current_positions, head, is_held_back, reinstate, should_run,
+    self, current_positions, head, is_staged, reinstate, should_run,
 };
 
 impl Reconciler<'_, '_> {
@@ -40,7 +40,7 @@ impl Reconciler<'_, '_> {
             // The restart policy and the update each have a pace, at which they call `replace`.
             Reason::Exited | Reason::Failed(_) => self.restart(name, slot, position, reason),
             Reason::Outdated => self.advance(name, slot, position),
-            _ if is_held_back(task) => self.withdraw(slot, position, reason),
+            _ if is_staged(task) => self.withdraw(slot, position, reason),
             _ => {
                 slot.tasks[position].note.clear();
                 self.replace(name, slot, self.stops_first(slot));
@@ -133,12 +133,12 @@ impl Reconciler<'_, '_> {
         }
     }
 
-    /// Takes the next step for the newest task, which stays for now: places it, or starts it if it was held back.
+    /// Takes the next step for the newest task, which stays for now: places it, or starts it if it was staged.
     fn advance(&mut self, name: SlotName, slot: &mut Slot, position: usize) {
         let task = &slot.tasks[position];
         if task.node.is_none() {
             if self.starts_first || !self.is_stopping(slot) {
-                let stops_first = is_held_back(task) || self.stops_first(slot);
+                let stops_first = is_staged(task) || self.stops_first(slot);
                 self.place_task(name, slot, position, stops_first);
             }
             return;
@@ -148,7 +148,7 @@ impl Reconciler<'_, '_> {
             // The desired version runs, which resets the slot's backoff after rejections.
             self.observations.rejections.remove(&name);
         }
-        let may_start = is_held_back(task) && !self.has_other_live_task(slot, position);
+        let may_start = is_staged(task) && !self.has_other_live_task(slot, position);
         slot.tasks[position].note = self.node_wait_note(task).unwrap_or_default();
 
         if may_start {

@@ -10,7 +10,7 @@ use shoal_protocol::value::{Slot, SlotTask};
 use super::Reconciler;
 use crate::scheduling::orchestrator::fate::{Fate, Reason, Stage};
 use crate::scheduling::orchestrator::is_lost;
-use crate::scheduling::orchestrator::slot::{current_positions, is_held_back, should_run};
+use crate::scheduling::orchestrator::slot::{current_positions, is_staged, should_run};
 
 impl Reconciler<'_, '_> {
     /// Returns the fate of the newest task of a slot, which is at `position`.
@@ -42,7 +42,7 @@ impl Reconciler<'_, '_> {
         let is_waiting = successor.is_none() && is_lost(task, self.cluster);
         let reason = match self.reason_to_replace(task) {
             // The slot of a global service belongs to its node, so its task cannot run elsewhere.
-            Some(Reason::NodeLost) if is_global && !is_held_back(task) => return Fate::WaitForNode,
+            Some(Reason::NodeLost) if is_global && !is_staged(task) => return Fate::WaitForNode,
             Some(Reason::Outdated) | None if is_waiting => return Fate::WaitForNode,
             Some(reason) => reason,
             None if successor.is_some() => Reason::Overtaken,
@@ -67,7 +67,7 @@ impl Reconciler<'_, '_> {
             return Some(Reason::Evicted(eviction));
         }
         // A held-back task has never run, so there is nothing to wait for.
-        if self.is_abandoned(task) || (is_held_back(task) && is_lost(task, self.cluster)) {
+        if self.is_abandoned(task) || (is_staged(task) && is_lost(task, self.cluster)) {
             return Some(Reason::NodeLost);
         }
         if !self.desired.matches(task) {
@@ -80,7 +80,7 @@ impl Reconciler<'_, '_> {
     fn keep_until(&self, task: &SlotTask, reason: &Reason, successor: Option<&SlotTask>) -> Stage {
         match reason {
             Reason::Exited | Reason::Failed(_) => return Stage::Decided,
-            Reason::NodeLost if is_held_back(task) => {
+            Reason::NodeLost if is_staged(task) => {
                 return Stage::Decided;
             }
             Reason::NodeLost if !self.may_resume(task) => return Stage::Placed,
@@ -104,8 +104,8 @@ impl Reconciler<'_, '_> {
         // The order of the two tasks is fixed when the successor gets its node.
         let placed = successor.filter(|successor| successor.node.is_some());
         match placed {
-            // If it was placed before the data was known, it is not held back, but its node waits for the writer.
-            Some(successor) if is_held_back(successor) || self.has_one_writer => Stage::Ready,
+            // If it was placed before the data was known, it is not staged, but its node waits for the writer.
+            Some(successor) if is_staged(successor) || self.has_one_writer => Stage::Ready,
             // After a restart of its daemon, a task that serves may be reported as starting for a moment.
             _ if successor.is_some() && self.starts_first => overlap,
             _ if !is_running => Stage::Decided,
@@ -165,7 +165,7 @@ impl Reconciler<'_, '_> {
 
         let is_current = self.desired.matches(original);
         let may_stay = self.eviction(original).is_none();
-        if is_held_back(successor) {
+        if is_staged(successor) {
             return is_current && may_stay;
         }
         // Of two outdated tasks, a guard prefers the one that is known to work. If that is evicted, it gets another

@@ -76,7 +76,7 @@ pub(super) fn staying_and_leaving(
         // A held-back task and its predecessor on the same node count as one.
         let held = head
             .map(|position| &slot.tasks[position])
-            .filter(|task| slot::is_held_back(task));
+            .filter(|task| slot::is_staged(task));
 
         for (position, task) in slot.tasks.iter().enumerate() {
             let Some(node) = task.node else {

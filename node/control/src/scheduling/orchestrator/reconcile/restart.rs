@@ -11,7 +11,7 @@ use crate::limits::backoff;
 use crate::scheduling::orchestrator::fate::Reason;
 use crate::scheduling::orchestrator::restart_policy::{self, Attempts};
 use crate::scheduling::orchestrator::slot::{
-    current_positions, follows_an_ended_task, is_held_back, reinstate, should_run,
+    current_positions, follows_an_ended_task, is_staged, reinstate, should_run,
 };
 use crate::status::findings::one_line;
 
@@ -45,7 +45,7 @@ impl Reconciler<'_, '_> {
         self.note_blocked_eviction(slot, position, &note);
 
         // The restart policy applies only to tasks that were started.
-        let is_rejected = state == TaskState::Rejected || is_held_back(&slot.tasks[position]);
+        let is_rejected = state == TaskState::Rejected || is_staged(&slot.tasks[position]);
         let has_older_task = slot.tasks[position + 1..]
             .iter()
             .any(|task| should_run(task) && !self.is_abandoned(task));
@@ -85,7 +85,7 @@ impl Reconciler<'_, '_> {
         if self.input.counts_restarts && !is_rejected && !ended_with_node {
             count_restart(slot, state, &note, self.input.now.wall);
         }
-        let was_held_back = is_held_back(&slot.tasks[position]);
+        let was_staged = is_staged(&slot.tasks[position]);
         self.stop(slot, position, reason);
 
         // No new task is needed if an older one of the slot can stay.
@@ -97,7 +97,7 @@ impl Reconciler<'_, '_> {
         };
 
         let was_update =
-            was_held_back || (self.starts_first && !self.desired.matches(&slot.tasks[staying]));
+            was_staged || (self.starts_first && !self.desired.matches(&slot.tasks[staying]));
         if !was_update {
             // At the front of the slot, the ended replacement could later make the slot look finished.
             reinstate(slot, staying);

@@ -1,6 +1,6 @@
 //! Chooses the node of a slot's next task, and counts the resources that it shares with its predecessor.
 //!
-//! In stop-first order a successor is *held back*: it is created with the desired state `ready`. Its node pulls the
+//! In stop-first order a successor is *staged*: it is created with the desired state `ready`. Its node pulls the
 //! image, checks what the container needs and creates it. Only then is the predecessor shut down, and the successor
 //! starts once it has ended. The successor takes over the memory, ports and named resources of its predecessor.
 //!
@@ -16,7 +16,7 @@ use shoal_protocol::{NodeId, TaskState};
 
 use super::{Reconciler, replicas};
 use crate::scheduler::{self, Placed, Placer, Refusals, Request, TaskResources};
-use crate::scheduling::orchestrator::slot::{is_held_back, should_run};
+use crate::scheduling::orchestrator::slot::{is_staged, should_run};
 use crate::scheduling::orchestrator::usage::resources_of;
 use crate::scheduling::orchestrator::wait::Wait;
 use crate::scheduling::orchestrator::{occupies, template_of};
@@ -93,7 +93,7 @@ impl Reconciler<'_, '_> {
 
         let reservations = reservations_of(task);
         let resources = resources_of(task, &reservations);
-        if is_held_back(task)
+        if is_staged(task)
             && let Some(other) = self.colocated_task(slot, task)
         {
             // The two were counted as one, and the other task still needs its part.
@@ -141,7 +141,7 @@ impl Reconciler<'_, '_> {
     fn place(&mut self, name: SlotName, slot: &Slot, stops_first: bool) -> Result<Placed, Wait> {
         let placed = self.choose(name, slot, stops_first)?;
 
-        // If an old task of the slot is still stopping on that node, the next task is held back until it has ended.
+        // If an old task of the slot is still stopping on that node, the next task is staged until it has ended.
         // The two never run together, so they count as one, as they will in the next plan.
         if stops_first
             && self.prepares
@@ -265,7 +265,7 @@ impl Reconciler<'_, '_> {
     fn predecessor(&self, slot: &Slot) -> Option<Predecessor> {
         let task = slot
             .current()
-            .find(|task| !is_held_back(task) && self.keeps_running(task))?;
+            .find(|task| !is_staged(task) && self.keeps_running(task))?;
         Predecessor::new(task)
     }
 

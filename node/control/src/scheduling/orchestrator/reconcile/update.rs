@@ -132,7 +132,7 @@ impl Reconciler<'_, '_> {
         match state {
             Some(_) if self.needs_another_node(task) => Phase::Replacing,
             // The task could not be prepared, and its predecessor keeps running.
-            Some(state) if state.is_terminal() && slot::is_held_back(task) => Phase::Unplaced,
+            Some(state) if state.is_terminal() && slot::is_staged(task) => Phase::Unplaced,
             Some(state) if self.has_attempts_left(name, slot, position, state) => Phase::Replacing,
             Some(state) if state.is_terminal() => Phase::Settled,
             Some(TaskState::Running) if self.has_yet_to_pass(task) => Phase::Replacing,

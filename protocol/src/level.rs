@@ -139,7 +139,7 @@ impl Level {
     pub const RECORDED_DECISIONS: Level = Level(7);
 
     /// From this level on, tasks report how they started ([`crate::value::TaskReport::startup`]), routes can have a
-    /// check path, and a deployment can hold services and change several at once ([`crate::write::release`]).
+    /// check path, and a deployment can hold services and change several at once ([`crate::write::handover`]).
     pub const RELEASES: Level = Level(7);
 
     /// From this level on, the cluster carries out the releases of stacks, and stores their results ([`crate::stack`]).

@@ -337,7 +337,7 @@ pub struct ServiceObject {
     /// True if the last update skips its checks and its watch. False below [`Level::RELEASES`].
     pub skips_checks: bool,
     /// Set while a deployment holds the service. `None` below [`Level::RELEASES`].
-    pub hold: Option<crate::write::release::Hold>,
+    pub hold: Option<crate::write::handover::Hold>,
     /// The record for the last run of a job that sets DNS records. `None` below [`Level::DNS_CHALLENGES`].
     pub dns_challenge: Option<crate::credentials::tls::DnsChallenge>,
 }

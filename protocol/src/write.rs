@@ -13,8 +13,8 @@ use crate::time::WallTime;
 use crate::value::{Alerts, ClusterObject, Rebalance};
 use crate::volume::{VolumeChange, level_4};
 
+pub mod handover;
 pub(crate) mod outcome;
-pub mod release;
 pub mod stack;
 
 pub use outcome::{WriteError, Written};
@@ -198,15 +198,15 @@ pub enum Write {
         addresses: Vec<std::net::IpAddr>,
     },
     /// Changes several services at once. Needs [`Level::RELEASES`].
-    Release(Box<release::Release>),
+    ServiceBatch(Box<handover::ServiceBatch>),
     /// Begins, extends or ends the holds of a deployment. Needs [`Level::RELEASES`].
     Hold {
         /// Identifiers of the services.
         services: Vec<ServiceId>,
-        /// See [`release::Hold::token`].
+        /// See [`handover::Hold::token`].
         token: u64,
         /// What happens to the holds.
-        step: release::HoldStep,
+        step: handover::HoldStep,
     },
     /// Begins or advances the release of a stack. Needs [`Level::STORED_RELEASES`].
     Stack {
@@ -272,7 +272,7 @@ impl Write {
                 ..
             } => FileSpec::parse(*kind, spec).map(drop),
             Self::UpdateCluster { cluster } => return cluster.check().map_err(WriteError::invalid),
-            Self::Release(release) => return release.writes().try_for_each(|write| write.check()),
+            Self::ServiceBatch(batch) => return batch.writes().try_for_each(|write| write.check()),
             // The holder looks up and checks the spec that a rollback restores, and checks the effect of a step.
             Self::UpdateService { rollback: true, .. }
             | Self::Stack { .. }
@@ -326,7 +326,7 @@ impl Write {
             | Self::UpdateNode { spec, .. }
             | Self::UpdateObject { spec, .. } => spec.len(),
             Self::CreateObject { spec, data, .. } => spec.len() + data.len(),
-            Self::Release(release) => release.writes().map(|write| write.bytes()).sum(),
+            Self::ServiceBatch(batch) => batch.writes().map(|write| write.bytes()).sum(),
             Self::RecordAlerts { alerts } => alerts.bytes(),
             Self::ResealSecret { data, .. } => data.len(),
             Self::UpdateTls { changes } => {

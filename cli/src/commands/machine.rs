@@ -11,7 +11,7 @@ mod init;
 mod openings;
 mod package;
 mod reachability;
-mod release;
+mod repository;
 mod rm;
 mod shell;
 mod upgrade;

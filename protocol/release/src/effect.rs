@@ -2,7 +2,7 @@
 
 use shoal_protocol::ServiceId;
 use shoal_protocol::id::InvalidId;
-use shoal_protocol::write::release::{HoldStep, Release, ServiceChange};
+use shoal_protocol::write::handover::{HoldStep, ServiceBatch, ServiceChange};
 use shoal_protocol::write::stack::{Cleanup, Effect};
 
 use crate::action::Outcome;
@@ -20,10 +20,10 @@ pub(crate) struct Effects<'a> {
 impl Effects<'_> {
     pub(crate) fn of_write(&self, write: &ServiceWrite) -> Result<Effect, InvalidId> {
         let own = self.change(&write.edit)?;
-        let mut release = Release {
+        let mut batch = ServiceBatch {
             token: self.id,
             skips_checks: self.stored.plan.skips_checks && write.edit.change == Change::Update,
-            ..Release::default()
+            ..ServiceBatch::default()
         };
 
         match (&write.context, write.edit.change, own.version) {
@@ -39,24 +39,24 @@ impl Effects<'_> {
             }
             (Context::Alone, ..) => {}
             (Context::Group(group), ..) => {
-                release.skips_checks = self.stored.plan.skips_checks;
-                release.held = parse_ids(&group.held)?;
+                batch.skips_checks = self.stored.plan.skips_checks;
+                batch.held = parse_ids(&group.held)?;
                 for (removal, _) in &group.removed {
-                    release.changes.push(removal_of(removal)?);
+                    batch.changes.push(removal_of(removal)?);
                 }
                 for edit in &group.stopped {
-                    release.changes.push(self.change(edit)?);
+                    batch.changes.push(self.change(edit)?);
                 }
                 for edit in &group.deferred {
                     let change = self.change(edit)?;
-                    release.deferred.push(change.id);
-                    release.changes.push(change);
+                    batch.deferred.push(change.id);
+                    batch.changes.push(change);
                 }
             }
         }
 
-        release.changes.push(own);
-        Ok(Effect::Services(release))
+        batch.changes.push(own);
+        Ok(Effect::Services(batch))
     }
 
     pub(crate) fn of_stop(ids: &[String]) -> Result<Effect, InvalidId> {

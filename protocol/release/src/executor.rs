@@ -11,7 +11,7 @@ use shoal_protocol::http::CheckRequest;
 use shoal_protocol::stack::{
     LOCK_EXPIRY, ReleaseEntry, ReleaseProgress, ReleaseState, Snapshot, StackRecord,
 };
-use shoal_protocol::write::release::HOLD_EXPIRY;
+use shoal_protocol::write::handover::HOLD_EXPIRY;
 use shoal_protocol::write::stack::{Advance, Cleanup, Effect, StackChange};
 use shoal_protocol::write::{Write, WriteError, Written};
 use shoal_protocol::{Kind, ObjectId, Time};

@@ -1,11 +1,11 @@
 //! The releases of a stack, and the requests by which a client that drives one holds services and changes several at once.
-//! Source: shoal's own API. See [`crate::stack`] and [`crate::write::release`].
+//! Source: shoal's own API. See [`crate::stack`] and [`crate::write::handover`].
 
 use serde::{Deserialize, Serialize};
 
 use crate::spec::ServiceSpec;
 use crate::stack::{ReleaseEntry, ReleaseState};
-use crate::write::release::HoldStep;
+use crate::write::handover::HoldStep;
 
 /// The response to `GET /shoal/stacks/{name}/releases`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::release::{HoldStep, Release};
+use super::handover::{HoldStep, ServiceBatch};
 use super::{CredentialsChange, Write};
 use crate::stack::{Copies, ReleaseEntry, ReleaseProgress, Snapshot};
 use crate::{Kind, ObjectId, ServiceId};
@@ -60,7 +60,7 @@ pub enum Effect {
     /// Nothing.
     None,
     /// Services are created, updated or removed.
-    Services(Release),
+    Services(ServiceBatch),
     /// A service returns to its previous spec.
     Rollback {
         /// Identifier of the service.
@@ -106,9 +106,9 @@ impl Effect {
     pub fn to_write(&self, token: u64) -> Option<Write> {
         match self {
             Self::None | Self::Remove(_) | Self::CleanUp(_) => None,
-            Self::Services(release) => Some(match &release.changes[..] {
-                [change] if release.held.is_empty() && !release.skips_checks => change.to_write(),
-                _ => Write::Release(Box::new(release.clone())),
+            Self::Services(batch) => Some(match &batch.changes[..] {
+                [change] if batch.held.is_empty() && !batch.skips_checks => change.to_write(),
+                _ => Write::ServiceBatch(Box::new(batch.clone())),
             }),
             &Self::Rollback { id, version } => Some(Write::UpdateService {
                 id,

@@ -8,7 +8,7 @@ use sha2::{Digest, Sha256};
 
 use self::defaults::{DefaultSource, Defaults};
 use super::facts::Facts;
-use super::release::{Listed, Release, ReleaseError};
+use super::repository::{Listed, Repository, RepositoryError};
 
 mod defaults;
 mod programs;
@@ -32,7 +32,7 @@ pub(super) struct PackageArgs {
 #[derive(Debug, Clone)]
 enum Source {
     File(PackageFile),
-    Release(Release),
+    Repository(Repository),
 }
 
 /// What to install on a machine.
@@ -40,7 +40,7 @@ enum Source {
 enum Choice {
     Programs,
     File(PackageFile),
-    Released(Release, Format, Listed),
+    Published(Repository, Format, Listed),
 }
 
 /// A package that is ready to be sent.
@@ -74,9 +74,9 @@ pub(super) enum PackageError {
     #[error("{0}; name a --package")]
     PackBinaries(io::Error),
     #[error("{0}; name the location of a release's files, or a single package file")]
-    ListRelease(ReleaseError),
+    ListRepository(RepositoryError),
     #[error(transparent)]
-    ReadRelease(ReleaseError),
+    ReadRepository(RepositoryError),
     #[error("{name} does not have the checksum that SHA256SUMS lists; download both again")]
     ChecksumMismatch { name: String },
     /// Has one reason for each `--package`.
@@ -127,11 +127,11 @@ impl PackageArgs {
                 let bytes = read(&file.path).map_err(PackageError::ReadFile)?;
                 Ok(Package::new(file.format, bytes, file.path.display()))
             }
-            Choice::Released(release, format, Listed { name, digest }) => {
-                let bytes = release
+            Choice::Published(repository, format, Listed { name, digest }) => {
+                let bytes = repository
                     .read(&name, PACKAGE_BYTES_MAX)
                     .await
-                    .map_err(PackageError::ReadRelease)?;
+                    .map_err(PackageError::ReadRepository)?;
                 let package = Package::new(format, bytes, &name);
                 if package.digest != digest {
                     return Err(PackageError::ChecksumMismatch { name });
@@ -151,11 +151,14 @@ async fn choose(sources: &[Source], facts: &Facts) -> Result<Choice, PackageErro
                 Some(reason) => reasons.push(format!("{} {reason}", file.path.display())),
                 None => return Ok(Choice::File(file.clone())),
             },
-            Source::Release(release) => {
-                let files = release.list().await.map_err(PackageError::ListRelease)?;
+            Source::Repository(repository) => {
+                let files = repository
+                    .list()
+                    .await
+                    .map_err(PackageError::ListRepository)?;
                 match pick(files, facts) {
                     Ok((format, listed)) => {
-                        return Ok(Choice::Released(release.clone(), format, listed));
+                        return Ok(Choice::Published(repository.clone(), format, listed));
                     }
                     Err(reason) => reasons.push(reason),
                 }
@@ -177,9 +180,9 @@ async fn choose_default(defaults: &Defaults, facts: &Facts) -> Result<Choice, Pa
             path: path.to_owned(),
             format: Format::Archive,
         })),
-        Some(DefaultSource::Release(url)) => {
-            let release = Release::Url(url.to_owned());
-            choose(&[Source::Release(release)], facts).await
+        Some(DefaultSource::Repository(url)) => {
+            let repository = Repository::Url(url.to_owned());
+            choose(&[Source::Repository(repository)], facts).await
         }
         None if facts.is_packaged => Err(PackageError::NeedsNativePackage),
         None if is_supported => Err(PackageError::NoDaemon { architecture }),
@@ -229,11 +232,11 @@ fn fits(listed: &Listed, format: Format, facts: &Facts) -> bool {
 impl Source {
     fn parse(text: &str) -> Result<Self, &'static str> {
         if text.starts_with("https://") {
-            Ok(Self::Release(Release::Url(text.to_owned())))
+            Ok(Self::Repository(Repository::Url(text.to_owned())))
         } else if text.contains("://") {
             Err("a URL must begin with https://, because the download is run as root")
         } else if Path::new(text).is_dir() {
-            Ok(Self::Release(Release::Directory(text.into())))
+            Ok(Self::Repository(Repository::Directory(text.into())))
         } else {
             PackageFile::parse(text).map(Self::File)
         }

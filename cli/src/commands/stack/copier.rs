@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde_json::Value;
 use shoal_protocol::docker_api::{DataCopy, KnownError};
 use shoal_protocol::stack::Copies;
-use shoal_protocol::write::release::HOLD_EXPIRY;
+use shoal_protocol::write::handover::HOLD_EXPIRY;
 use shoal_release::report::{Event, Report};
 use tokio::time::{sleep, timeout};
 

@@ -27,7 +27,7 @@ use shoal_protocol::spec::{
 use shoal_protocol::value::{
     Progress, Rebalance, Run, ServiceObject, Slot, SlotTask, TaskMove, TaskReport, UpdateState,
 };
-use shoal_protocol::write::release::Hold;
+use shoal_protocol::write::handover::Hold;
 use shoal_protocol::{NodeId, Now, ServiceId, TaskId, TaskState, Time, WallTime};
 
 use crate::network::allocator;

@@ -1,6 +1,6 @@
 use shoal_protocol::docker_api::DataCopy;
 use shoal_protocol::stack::{ReleaseState, StackRecord};
-use shoal_protocol::write::release::HoldStep;
+use shoal_protocol::write::handover::HoldStep;
 use shoal_protocol::write::stack::{Effect, StackChange};
 use shoal_protocol::write::{Write, WriteError, Written};
 use shoal_protocol::{ObjectId, ServiceId};

@@ -123,7 +123,7 @@ pub(super) fn is_drawn(write: &Write) -> bool {
         | Write::RunJob { .. }
         | Write::RunForIngressNodes { .. }
         | Write::RunForDnsChallenge { .. }
-        | Write::Release(_)
+        | Write::ServiceBatch(_)
         | Write::Hold { .. }
         | Write::Stack { .. }
         | Write::Rebalance { .. } => false,

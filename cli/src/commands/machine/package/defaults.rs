@@ -24,7 +24,7 @@ pub(super) struct Defaults {
 pub(super) enum DefaultSource<'a> {
     Archive(&'a Path),
     Programs,
-    Release(&'a str),
+    Repository(&'a str),
 }
 
 impl Defaults {
@@ -55,7 +55,7 @@ impl Defaults {
                 Some(DefaultSource::Archive(path))
             }
             (_, Some(_)) if !is_packaged => Some(DefaultSource::Programs),
-            _ => self.release_url.map(DefaultSource::Release),
+            _ => self.release_url.map(DefaultSource::Repository),
         }
     }
 }
@@ -76,7 +76,7 @@ fn modified(path: &Path) -> Option<SystemTime> {
 mod tests {
     use std::time::Duration;
 
-    use super::DefaultSource::{Archive, Programs, Release};
+    use super::DefaultSource::{Archive, Programs, Repository};
     use super::*;
 
     #[test]
@@ -87,8 +87,8 @@ mod tests {
             (Some(1), None, Some("url"), false, Some(Archive(path))),
             (Some(2), Some(1), None, false, Some(Archive(path))),
             (Some(1), Some(2), Some("url"), false, Some(Programs)),
-            (None, None, Some("url"), false, Some(Release("url"))),
-            (Some(1), Some(2), Some("url"), true, Some(Release("url"))),
+            (None, None, Some("url"), false, Some(Repository("url"))),
+            (Some(1), Some(2), Some("url"), true, Some(Repository("url"))),
             (Some(1), Some(2), None, true, None),
             (None, None, None, false, None),
         ] {

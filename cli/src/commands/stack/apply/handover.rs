@@ -8,7 +8,7 @@ use std::convert::Infallible;
 use std::hash::{BuildHasher, RandomState};
 
 use shoal_protocol::docker_api::{Created, HoldRequest, ReleaseRequest, ReleasedService};
-use shoal_protocol::write::release::{HOLD_EXPIRY, HoldStep};
+use shoal_protocol::write::handover::{HOLD_EXPIRY, HoldStep};
 use shoal_release::{Edit, Group, Plan};
 use tokio::time::sleep;
 

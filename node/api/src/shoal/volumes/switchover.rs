@@ -8,7 +8,7 @@ use serde::Deserialize;
 use shoal_control::storage::volumes::promotion::Request;
 use shoal_protocol::docker_api::Promotion;
 use shoal_protocol::write::Write;
-use shoal_protocol::write::release::{HOLD_EXPIRY, HoldStep};
+use shoal_protocol::write::handover::{HOLD_EXPIRY, HoldStep};
 use shoal_protocol::{ServiceId, TaskState};
 use tokio::time::{sleep, timeout};
 

@@ -8,7 +8,7 @@ use shoal_protocol::docker_api::{
     Created, HoldRequest, ReleaseRequest, ReleasedService, ServiceStates,
 };
 use shoal_protocol::write::Write;
-use shoal_protocol::write::release::{Release, ServiceChange};
+use shoal_protocol::write::handover::{ServiceBatch, ServiceChange};
 use shoal_protocol::{Level, ServiceId};
 
 use crate::local::registry;
@@ -67,30 +67,30 @@ pub(crate) async fn write(State(api): State<Api>, body: String) -> Result<Json<C
     let request: ReleaseRequest = query::json_body(&body)?;
     api.require_releases().await?;
 
-    let mut release = Release {
+    let mut batch = ServiceBatch {
         token: request.token,
         held: parse_ids(&request.held)?,
         skips_checks: request.skips_checks,
-        ..Release::default()
+        ..ServiceBatch::default()
     };
     let mut warnings = Vec::new();
     for service in request.services {
         let is_deferred = service.is_deferred;
         let change = api.prepare_change(service, &mut warnings).await?;
         if is_deferred {
-            release.deferred.push(change.id);
+            batch.deferred.push(change.id);
         }
-        release.changes.push(change);
+        batch.changes.push(change);
     }
-    let Some(last) = release.changes.last().map(|change| change.id) else {
+    let Some(last) = batch.changes.last().map(|change| change.id) else {
         return Err(ApiError::invalid("a release needs at least one service"));
     };
 
     let written = api
         .backend
-        .write(Write::Release(Box::new(release.clone())))
+        .write(Write::ServiceBatch(Box::new(batch.clone())))
         .await?;
-    for change in release.changes {
+    for change in batch.changes {
         let index = if change.spec.is_some() {
             written.index
         } else {

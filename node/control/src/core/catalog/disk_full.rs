@@ -17,7 +17,7 @@ pub(crate) fn write_needs_space(write: &Write, store: &Store) -> bool {
         Write::CreateService { .. }
         | Write::CreateObject { .. }
         | Write::AdmitNode { .. }
-        | Write::Release(_) => true,
+        | Write::ServiceBatch(_) => true,
         Write::UpdateService { id, spec, .. } => {
             !ServiceSpec::parse(spec).is_ok_and(|new| is_scaled_down(*id, &new, store))
         }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use shoal_protocol::write::Write;
-use shoal_protocol::write::release::{HOLD_EXPIRY, Hold, HoldStep};
+use shoal_protocol::write::handover::{HOLD_EXPIRY, Hold, HoldStep};
 use shoal_protocol::{Level, NodeId, ServiceId, Time, WallTime};
 
 use super::requests::Requests;

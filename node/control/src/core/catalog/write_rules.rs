@@ -11,11 +11,11 @@ use crate::state::store::Store;
 
 mod cluster;
 mod credentials;
+mod handover;
 pub(super) mod level;
 mod nodes;
 mod objects;
 mod rebalance;
-mod release;
 mod schedules;
 mod services;
 mod stacks;
@@ -181,12 +181,12 @@ pub fn plan_write(
             before,
             after,
         } => rebalance::compare_and_set(*id, *version, before.as_ref(), after, store),
-        Write::Release(changes) => release::plan(changes, store, at),
+        Write::ServiceBatch(changes) => handover::plan(changes, store, at),
         Write::Hold {
             services,
             token,
             step,
-        } => release::hold(services, *token, *step, store),
+        } => handover::hold(services, *token, *step, store),
         Write::Stack { name, change } => stacks::plan(name, change, store, at),
         Write::RecordAlerts { alerts } => Ok(PlannedWrite::one(
             Key::ALERTS,

@@ -1,5 +1,5 @@
 use shoal_protocol::value::{Startup, Verdict};
-use shoal_protocol::write::release::Hold;
+use shoal_protocol::write::handover::Hold;
 
 use super::*;
 

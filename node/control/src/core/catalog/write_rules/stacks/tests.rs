@@ -4,7 +4,7 @@ use shoal_protocol::object::FileSpec;
 use shoal_protocol::spec::LABEL_STACK;
 use shoal_protocol::stack::{PHASE_BUILDING, PHASE_PLANNING, PHASE_WRITING, ReleaseProgress};
 use shoal_protocol::write::Write;
-use shoal_protocol::write::release::HoldStep;
+use shoal_protocol::write::handover::HoldStep;
 use shoal_protocol::write::stack::{Cleanup, RecordFate};
 use shoal_protocol::{ServiceId, WallTime};
 

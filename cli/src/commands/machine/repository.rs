@@ -1,4 +1,4 @@
-//! The files of a release, in a directory or below a URL, as its `SHA256SUMS` lists them.
+//! A directory or URL with the files of a published version, as its `SHA256SUMS` lists them.
 //!
 //! Downloads are left to `curl`, which knows the user's proxies and certificate authorities.
 
@@ -18,7 +18,7 @@ const CURL_OPTIONS: &str = "--fail --show-error --globoff --location --proto =ht
                             --connect-timeout 30 --speed-time 60 --max-time 3600";
 
 #[derive(Debug, Clone)]
-pub(super) enum Release {
+pub(super) enum Repository {
     Directory(PathBuf),
     Url(String),
 }
@@ -33,15 +33,15 @@ pub(super) struct Listed {
 
 /// A failure to get a file of a release.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum ReleaseError {
+pub(super) enum RepositoryError {
     #[error("failed to read {}: {error}", path.display())]
     Read { path: PathBuf, error: io::Error },
     #[error("failed to download {url}: {error}")]
     Download { url: String, error: io::Error },
 }
 
-impl Release {
-    pub(super) async fn list(&self) -> Result<Vec<Listed>, ReleaseError> {
+impl Repository {
+    pub(super) async fn list(&self) -> Result<Vec<Listed>, RepositoryError> {
         let bytes = self.read(CHECKSUMS, CHECKSUMS_BYTES_MAX).await?;
         Ok(String::from_utf8_lossy(&bytes)
             .lines()
@@ -49,20 +49,24 @@ impl Release {
             .collect())
     }
 
-    pub(super) async fn read(&self, name: &str, bytes_max: u64) -> Result<Vec<u8>, ReleaseError> {
+    pub(super) async fn read(
+        &self,
+        name: &str,
+        bytes_max: u64,
+    ) -> Result<Vec<u8>, RepositoryError> {
         match self {
             Self::Directory(directory) => {
                 let path = directory.join(name);
                 read_file(&path, bytes_max)
                     .await
-                    .map_err(|error| ReleaseError::Read { path, error })
+                    .map_err(|error| RepositoryError::Read { path, error })
             }
             Self::Url(base) => {
                 let url = format!("{}/{name}", base.trim_end_matches('/'));
                 let shows_progress = name != CHECKSUMS && io::stderr().is_terminal();
                 download(&url, bytes_max, shows_progress)
                     .await
-                    .map_err(|error| ReleaseError::Download { url, error })
+                    .map_err(|error| RepositoryError::Download { url, error })
             }
         }
     }

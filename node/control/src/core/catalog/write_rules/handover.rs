@@ -1,10 +1,10 @@
-//! Plans the writes of [`shoal_protocol::write::release`].
+//! Plans the writes of [`shoal_protocol::write::handover`].
 
 use std::collections::BTreeSet;
 
 use shoal_protocol::value::{ServiceObject, Value};
 use shoal_protocol::write::WriteError;
-use shoal_protocol::write::release::{Hold, HoldStep, Release, SERVICES_MAX};
+use shoal_protocol::write::handover::{Hold, HoldStep, SERVICES_MAX, ServiceBatch};
 use shoal_protocol::{Key, ServiceId};
 
 use super::{PlannedWrite, WriteVersion, missing_object, plan_write, rehearse};
@@ -50,15 +50,15 @@ pub(super) fn hold(
 
 /// Plans each change by the rules of a single write. None conflicts with a port or a route that another one gives up.
 pub(super) fn plan(
-    release: &Release,
+    batch: &ServiceBatch,
     store: &Store,
     at: WriteVersion,
 ) -> Result<PlannedWrite, WriteError> {
-    check_services(release.changes.iter().map(|change| change.id))?;
-    if let Some(id) = release
+    check_services(batch.changes.iter().map(|change| change.id))?;
+    if let Some(id) = batch
         .held
         .iter()
-        .find(|id| own_hold(**id, release.token, store).is_none())
+        .find(|id| own_hold(**id, batch.token, store).is_none())
     {
         return Err(WriteError::Precondition(format!(
             "service {id} has started again meanwhile, so nothing was handed over; deploy again"
@@ -66,7 +66,7 @@ pub(super) fn plan(
     }
 
     let mut scratch = store.clone();
-    for change in &release.changes {
+    for change in &batch.changes {
         if let Some(current) = store.service(change.id) {
             let next = change.spec.clone().map(|spec| ServiceObject {
                 spec,
@@ -82,7 +82,7 @@ pub(super) fn plan(
     }
 
     let mut all = PlannedWrite::unchanged(at.index);
-    for change in &release.changes {
+    for change in &batch.changes {
         let key = Key::Service(change.id);
         if change.spec.is_none() {
             all.changes
@@ -97,8 +97,8 @@ pub(super) fn plan(
         all.written.warnings.extend(planned.written.warnings);
         for (key, mut value) in planned.changes {
             if let Some(Value::Service(service)) = &mut value {
-                service.skips_checks |= release.skips_checks;
-                service.hold = hold_after(release, change.id, store);
+                service.skips_checks |= batch.skips_checks;
+                service.hold = hold_after(batch, change.id, store);
             }
             rehearse(&mut scratch, key, value.as_ref())?;
             all.changes.push((key, value));
@@ -108,14 +108,14 @@ pub(super) fn plan(
 }
 
 /// Returns the hold of a changed service. One that was stopped stays so until its turn.
-fn hold_after(release: &Release, id: ServiceId, store: &Store) -> Option<Hold> {
+fn hold_after(batch: &ServiceBatch, id: ServiceId, store: &Store) -> Option<Hold> {
     let running = Hold {
-        token: release.token,
+        token: batch.token,
         renewals: 0,
         stops_tasks: false,
     };
-    let hold = own_hold(id, release.token, store).unwrap_or(running);
-    release.deferred.contains(&id).then_some(hold)
+    let hold = own_hold(id, batch.token, store).unwrap_or(running);
+    batch.deferred.contains(&id).then_some(hold)
 }
 
 fn own_hold(id: ServiceId, token: u64, store: &Store) -> Option<Hold> {
@@ -135,7 +135,7 @@ fn check_services(ids: impl ExactSizeIterator<Item = ServiceId>) -> Result<(), W
 #[cfg(test)]
 mod tests {
     use shoal_protocol::write::Write;
-    use shoal_protocol::write::release::ServiceChange;
+    use shoal_protocol::write::handover::ServiceChange;
     use shoal_protocol::{Level, WallTime};
 
     use super::*;
@@ -156,10 +156,10 @@ mod tests {
     }
 
     /// Gives each service a published port, and a route that is named after it. Port 0 removes the service.
-    fn release(store: &Store, ports: &[(ServiceId, u16)]) -> Box<Release> {
-        let mut release = Release {
+    fn batch(store: &Store, ports: &[(ServiceId, u16)]) -> Box<ServiceBatch> {
+        let mut batch = ServiceBatch {
             token: TOKEN,
-            ..Release::default()
+            ..ServiceBatch::default()
         };
         for &(id, port) in ports {
             let spec = serde_json::json!({
@@ -168,21 +168,21 @@ mod tests {
                 "TaskTemplate": {"ContainerSpec": {"Image": "a"}},
                 "EndpointSpec": {"Ports": [{"TargetPort": 80, "PublishedPort": port}]},
             });
-            release.changes.push(ServiceChange {
+            batch.changes.push(ServiceChange {
                 id,
                 version: store.service(id).map(|service| service.index),
                 spec: (port > 0).then(|| spec.to_string()),
                 credentials: None,
             });
         }
-        Box::new(release)
+        Box::new(batch)
     }
 
     fn two_services() -> Store {
         let mut store = Store::default();
         rehearse(&mut store, Key::LEVEL, Some(&Value::Level(Level::CURRENT))).unwrap();
-        let both = release(&store, &[(A, 81), (B, 82)]);
-        write(&mut store, Write::Release(both)).unwrap();
+        let both = batch(&store, &[(A, 81), (B, 82)]);
+        write(&mut store, Write::ServiceBatch(both)).unwrap();
         store
     }
 
@@ -207,8 +207,8 @@ mod tests {
             ([(A, 83), (A, 84)], false),
         ] {
             let mut store = two_services();
-            let release = release(&store, &ports);
-            let result = write(&mut store, Write::Release(release));
+            let batch = batch(&store, &ports);
+            let result = write(&mut store, Write::ServiceBatch(batch));
             assert_eq!(result.is_ok(), is_accepted, "{ports:?}: {result:?}");
         }
     }
@@ -222,14 +222,14 @@ mod tests {
             (TOKEN + 1, HoldStep::Stop, false),
         ] {
             let mut store = two_services();
-            let mut release = release(&store, &[(A, 83)]);
-            release.held = vec![A];
+            let mut batch = batch(&store, &[(A, 83)]);
+            batch.held = vec![A];
 
             hold(&mut store, TOKEN, HoldStep::Stop);
             hold(&mut store, token, step);
             hold(&mut store, TOKEN, HoldStep::Renew);
             assert_eq!(
-                write(&mut store, Write::Release(release)).is_ok(),
+                write(&mut store, Write::ServiceBatch(batch)).is_ok(),
                 is_accepted
             );
         }
@@ -239,9 +239,9 @@ mod tests {
     fn a_deferred_service_stays_stopped_or_running_as_it_was() {
         let mut store = two_services();
         hold(&mut store, TOKEN, HoldStep::Stop);
-        let mut release = release(&store, &[(A, 83), (B, 84), (ServiceId(3), 85)]);
-        release.deferred = vec![A, B];
-        write(&mut store, Write::Release(release)).unwrap();
+        let mut batch = batch(&store, &[(A, 83), (B, 84), (ServiceId(3), 85)]);
+        batch.deferred = vec![A, B];
+        write(&mut store, Write::ServiceBatch(batch)).unwrap();
 
         let holds = store
             .services()

@@ -40,7 +40,7 @@ pub enum HoldStep {
 
 /// Changes of several services that take effect together or not at all.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Release {
+pub struct ServiceBatch {
     /// The changes, each of another service.
     pub changes: Vec<ServiceChange>,
     /// See [`Hold::token`].
@@ -53,7 +53,7 @@ pub struct Release {
     pub skips_checks: bool,
 }
 
-/// One change of a [`Release`]. It is not a [`Write`], so that writes cannot be nested without a limit.
+/// One change of a [`ServiceBatch`]. It is not a [`Write`], so that writes cannot be nested without a limit.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceChange {
     /// Identifier of the service.
@@ -93,7 +93,7 @@ impl ServiceChange {
     }
 }
 
-impl Release {
+impl ServiceBatch {
     /// Returns its changes as single writes.
     pub fn writes(&self) -> impl Iterator<Item = Write> {
         self.changes.iter().map(ServiceChange::to_write)

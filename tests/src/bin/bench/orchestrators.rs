@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use shoal_control::lease::RENEW_EVERY;
 use shoal_tests::lab::{Guard, Lab, LabConfig};
 
 use super::failover::{self, Cluster, Loss};
@@ -66,6 +67,9 @@ pub(crate) fn compare(
         let mut figures = Figures::new();
         for round in 0..rounds {
             let cluster = product.start(args).context(way)?;
+
+            // All other waits are whole seconds, so each fault would come at the same time after a renewal of the leases.
+            std::thread::sleep(RENEW_EVERY.mul_f64(round as f64 / rounds as f64));
             measure(&*cluster, round, &mut figures)
                 .with_context(|| format!("{way}, round {round}"))?;
         }

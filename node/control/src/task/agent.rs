@@ -498,7 +498,7 @@ impl Agent {
     }
 
     /// Returns the resources on this node that `requester` cannot have: those of admitted tasks, until their containers
-    /// have exited. A held-back task takes over from the running task of its slot, so what both claim counts once.
+    /// have exited. A staged task takes over from the running task of its slot, so what both claim counts once.
     fn allocations(&self, requester: TaskId) -> Vec<Allocation<'_>> {
         let held: BTreeMap<_, (&TaskId, &Entry)> = self
             .tasks

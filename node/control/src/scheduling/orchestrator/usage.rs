@@ -7,7 +7,7 @@ use shoal_protocol::{NodeId, ServiceId, TaskId, TaskState};
 use super::{occupies, slot};
 use crate::scheduler::{Cluster, TaskResources};
 
-/// Counts the tasks of a slot on their nodes. A held-back task takes over the resources of its predecessor on the same
+/// Counts the tasks of a slot on their nodes. A staged task takes over the resources of its predecessor on the same
 /// node, so only the larger of the two counts.
 pub fn occupy<'a>(
     cluster: &mut Cluster,
@@ -16,7 +16,7 @@ pub fn occupy<'a>(
     report: impl Fn(NodeId, TaskId) -> Option<&'a TaskReport>,
     mut reservations: impl FnMut(&'a SlotTask) -> Reservations,
 ) {
-    let held = slot.tasks.iter().position(|task| {
+    let staged = slot.tasks.iter().position(|task| {
         let report = task.node.and_then(|node| report(node, task.id));
         has_not_started(task, report) && occupies(task, report)
     });
@@ -29,11 +29,11 @@ pub fn occupy<'a>(
             continue;
         }
 
-        // A held-back task takes over only from older tasks on its node, and from at most one started task, because
+        // A staged task takes over only from older tasks on its node, and from at most one started task, because
         // started tasks run side by side.
-        let successor = held
-            .filter(|held| *held < position)
-            .map(|held| &slot.tasks[held])
+        let successor = staged
+            .filter(|staged| *staged < position)
+            .map(|staged| &slot.tasks[staged])
             .filter(|successor| successor.node == task.node);
         let has_started = !has_not_started(task, report);
 

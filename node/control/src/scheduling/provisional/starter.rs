@@ -278,7 +278,7 @@ fn is_written_off(situation: Situation<'_>, task: &SlotTask) -> bool {
         })
 }
 
-/// Returns the held-back task of this node whose predecessor ran here too, and has ended.
+/// Returns the staged task of this node whose predecessor ran here too, and has ended.
 fn stranded_successor<'a>(situation: Situation<'_>, slot: &'a Slot) -> Option<&'a SlotTask> {
     let [held, predecessor, ..] = &slot.tasks[..] else {
         return None;

@@ -66,7 +66,7 @@ impl Reconciler<'_, '_> {
         if let Some(eviction) = self.eviction(task) {
             return Some(Reason::Evicted(eviction));
         }
-        // A held-back task has never run, so there is nothing to wait for.
+        // A staged task has never run, so there is nothing to wait for.
         if self.is_abandoned(task) || (is_staged(task) && is_lost(task, self.cluster)) {
             return Some(Reason::NodeLost);
         }

@@ -73,8 +73,8 @@ pub(super) fn staying_and_leaving(
         .values()
         .map(|slot| (slot, slot::head(slot)));
     for (slot, head) in others.chain([(filled, None)]) {
-        // A held-back task and its predecessor on the same node count as one.
-        let held = head
+        // A staged task and its predecessor on the same node count as one.
+        let staged = head
             .map(|position| &slot.tasks[position])
             .filter(|task| slot::is_staged(task));
 
@@ -85,7 +85,7 @@ pub(super) fn staying_and_leaving(
             if !occupies(task, (reconciler.input.report)(node, task.id)) {
                 continue;
             }
-            if held.is_some_and(|next| next.node == Some(node) && next.id != task.id) {
+            if staged.is_some_and(|next| next.node == Some(node) && next.id != task.id) {
                 continue;
             }
 

@@ -21,7 +21,7 @@ use crate::scheduling::orchestrator::usage::resources_of;
 use crate::scheduling::orchestrator::wait::Wait;
 use crate::scheduling::orchestrator::{occupies, template_of};
 
-/// A task whose resources pass to its held-back successor.
+/// A task whose resources pass to its staged successor.
 struct Predecessor {
     node: NodeId,
     reservations: Reservations,
@@ -75,10 +75,10 @@ impl Reconciler<'_, '_> {
         }
     }
 
-    /// Returns the other task of a held-back task's slot on the same node. The two share their resources.
-    fn colocated_task<'s>(&self, slot: &'s Slot, held: &SlotTask) -> Option<&'s SlotTask> {
+    /// Returns the other task of a staged task's slot on the same node. The two share their resources.
+    fn colocated_task<'s>(&self, slot: &'s Slot, staged: &SlotTask) -> Option<&'s SlotTask> {
         slot.tasks.iter().find(|task| {
-            task.id != held.id && task.node == held.node && occupies(task, self.report(task))
+            task.id != staged.id && task.node == staged.node && occupies(task, self.report(task))
         })
     }
 

@@ -34,6 +34,7 @@ use crate::network::allocator;
 use crate::network::guard::Verdicts;
 use crate::scheduler::{Cluster, Node, Request};
 
+mod data_placement;
 mod fate;
 mod invariants;
 mod observations;

@@ -12,6 +12,7 @@ use shoal_protocol::spec::{Availability, ModeKind, OnNodeLoss, UpdateConfig};
 use shoal_protocol::value::{Progress, Slot, SlotTask, TaskReport};
 use shoal_protocol::{NodeId, TaskId, TaskState, Time};
 
+use super::data_placement::{DataPlacement, find_node};
 use super::slot::should_run;
 use super::{
     Desired, Input, Observations, Plan, Stopped, invariants, report_of, reported_state, slot,
@@ -19,17 +20,13 @@ use super::{
 use crate::scheduler::{Cluster, Node, Placer, Request};
 
 mod apply;
-mod colocation;
 mod decide;
 mod eviction;
 mod global;
 mod guard;
-mod home;
 mod jobs;
-mod locality;
 mod node_loss;
 mod observe;
-mod pinning;
 mod replicas;
 mod restart;
 mod strategy;
@@ -90,7 +87,7 @@ impl<'a, 'w> Reconciler<'a, 'w> {
             is_job: desired.spec.mode.is_job(),
             ..Request::new(input.service, &desired.spec.task_template, &desired.ports)
         };
-        let requested_node = locality::find_node(desired.spec.requested_node(), cluster);
+        let requested_node = find_node(desired.spec.requested_node(), cluster);
         let Strategy {
             policy,
             guard,
@@ -133,7 +130,9 @@ impl<'a, 'w> Reconciler<'a, 'w> {
             self.needs_another_round = false;
             self.round();
             if !self.needs_another_round {
-                self.schedule_colocation_retry();
+                if let Some(time) = self.data().colocation_retry() {
+                    self.wake_at(time);
+                }
                 return self.finish();
             }
         }
@@ -247,11 +246,16 @@ impl<'a, 'w> Reconciler<'a, 'w> {
         self.cluster.nodes.get(&task.node?)
     }
 
-    /// Returns the name of a node for users; its ID if it is no longer known.
-    fn hostname(&self, id: NodeId) -> String {
-        match self.cluster.nodes.get(&id) {
-            Some(node) => node.hostname.clone(),
-            None => id.to_string(),
+    /// Returns what answers all questions about the service's data.
+    fn data(&self) -> DataPlacement<'a, '_> {
+        DataPlacement {
+            input: &self.input,
+            desired: self.desired,
+            cluster: self.cluster,
+            request: &self.request,
+            slots: &self.slots,
+            requested_node: self.requested_node,
+            on_node_loss: self.on_node_loss,
         }
     }
 

@@ -14,7 +14,7 @@ use crate::scheduling::orchestrator::slot::{
 
 impl Reconciler<'_, '_> {
     pub(super) fn reconcile_slot(&mut self, name: SlotName, slot: &mut Slot) {
-        self.remember_home(slot);
+        self.data().remember_home(slot);
         self.remember_pass(slot);
         let Some(position) = head(slot) else {
             return self.fill(name, slot);
@@ -50,7 +50,7 @@ impl Reconciler<'_, '_> {
 
     /// Stops the tasks of a slot while a deployment holds its service. The slot stays, and remembers its data.
     pub(super) fn hold_slot(&mut self, slot: &mut Slot) {
-        self.remember_home(slot);
+        self.data().remember_home(slot);
         // Even a task without a node stays in the history. Otherwise a failed predecessor would finish the slot.
         for position in current_positions(slot, 0) {
             self.stop(slot, position, Reason::Held);

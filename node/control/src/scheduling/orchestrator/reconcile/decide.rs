@@ -121,7 +121,7 @@ impl Reconciler<'_, '_> {
         // A rollback has an order of its own.
         let is_ordered =
             *reason == Reason::Outdated && self.policy.order != UpdateOrder::StartFirst;
-        self.starts_first && !is_ordered && self.volume_copy_target(task).is_none()
+        self.starts_first && !is_ordered && self.data().volume_copy_target(task).is_none()
     }
 
     /// Returns the stage that the newest task of a slot has reached, given its fate.
@@ -189,7 +189,7 @@ impl Reconciler<'_, '_> {
         may_return
             && !self.mode.is_job()
             && self.state(task) == Some(TaskState::Running)
-            && !self.data_class(task).moves_on(Event::FalseAlarm)
+            && !self.data().data_class(task).moves_on(Event::FalseAlarm)
     }
 
     /// Returns whether a task should run, and does run on a node that is not given up.
@@ -206,12 +206,12 @@ impl Reconciler<'_, '_> {
     pub(super) fn keeps_running(&self, task: &SlotTask) -> bool {
         if self.state(task) != Some(TaskState::Running)
             || self.is_abandoned(task)
-            || self.is_superseded(task)
+            || self.data().is_superseded(task)
         {
             return false;
         }
 
-        match self.volume_copy_target(task) {
+        match self.data().volume_copy_target(task) {
             Some(to) if task.node == Some(to) => false, // its successor has to wait for the backup
             Some(_) => self.prepares,
             None => self.starts_first || self.prepares,

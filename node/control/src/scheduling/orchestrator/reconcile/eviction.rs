@@ -20,7 +20,7 @@ impl Reconciler<'_, '_> {
         let id = task.node?;
         let node = self.cluster.nodes.get(&id)?;
 
-        if self.is_superseded(task) {
+        if self.data().is_superseded(task) {
             return Some(Eviction::VolumeSuperseded);
         }
         if self.is_started_migration(task) {
@@ -35,7 +35,7 @@ impl Reconciler<'_, '_> {
             None => {}
         }
 
-        if let Some(to) = self.volume_copy_target(task) {
+        if let Some(to) = self.data().volume_copy_target(task) {
             return Some(if to == id {
                 Eviction::Backup
             } else {
@@ -84,7 +84,7 @@ impl Reconciler<'_, '_> {
             return None;
         }
 
-        fitness::is_movable(&self.desired.spec, self.data_class(task)).then_some(kind)
+        fitness::is_movable(&self.desired.spec, self.data().data_class(task)).then_some(kind)
     }
 
     /// Returns whether nothing waits for a task to exit, because its node may be unable to stop it.
@@ -99,6 +99,6 @@ impl Reconciler<'_, '_> {
 
         // After a promotion the successor has another volume, whose lease makes it wait for the former writer.
         let is_fenced = !node.ready && matches!(self.on_node_loss, OnNodeLoss::Promote(_));
-        (has_fault || is_fenced) && self.is_superseded(task)
+        (has_fault || is_fenced) && self.data().is_superseded(task)
     }
 }

@@ -2,19 +2,13 @@
 //!
 //! While a node is waited for, its tasks count as running, so nothing is started in their place.
 
-use std::time::Duration;
-
-use shoal_protocol::spec::data_class::{DataClass, Event};
-use shoal_protocol::spec::node_loss::has_policy;
+use shoal_protocol::Time;
+use shoal_protocol::spec::data_class::DataClass;
 use shoal_protocol::value::{Slot, SlotTask};
-use shoal_protocol::{NodeId, Time, WallTime};
 
 use super::Reconciler;
-use crate::scheduling::orchestrator::wait::Deadline;
+use crate::scheduling::orchestrator::data_placement::NEVER;
 use crate::scheduling::orchestrator::{REPORTS_TRUSTED_AFTER, has_ended, is_lost};
-
-/// Deadline for nodes that are waited for without a timeout.
-const NEVER: Time = Time(u64::MAX);
 
 impl Reconciler<'_, '_> {
     /// Returns whether the report on a task shows what it does now. If its node has only just returned, schedules
@@ -47,39 +41,16 @@ impl Reconciler<'_, '_> {
     fn task_wait_deadline(&self, task: &SlotTask) -> Option<Time> {
         // The node's return would not help if the user has moved the service, or the data is now on another node.
         if !is_lost(task, self.cluster)
-            || self.is_requested_elsewhere(task)
-            || self.is_superseded(task)
+            || self.data().is_requested_elsewhere(task)
+            || self.data().is_superseded(task)
         {
             return None;
         }
         if self.is_started_migration(task) {
             return Some(NEVER);
         }
-        self.node_wait_deadline(task.node?, self.data_class(task))
-    }
-
-    /// Returns the time until which the service waits for a lost node; `None` if it does not wait for it. `class` is
-    /// that of the data there.
-    pub(super) fn node_wait_deadline(&self, node: NodeId, class: DataClass) -> Option<Time> {
-        let node = self.cluster.nodes.get(&node)?;
-        let since = node.failed_since?;
-        // The task would leave a drained node anyway. A policy may be meant to prevent two writers, so it still applies.
-        if node.is_drained()
-            && class.moves_on(Event::Drain)
-            && !has_policy(&self.desired.spec.labels)
-        {
-            return None;
-        }
-
-        let until = match self.on_node_loss.timeout(class) {
-            Some(timeout) => since + timeout,
-            None => NEVER,
-        };
-
-        if until <= self.input.now.time {
-            return None;
-        }
-        Some(until)
+        self.data()
+            .node_wait_deadline(task.node?, self.data().data_class(task))
     }
 
     /// Returns whether an update has to skip a slot, because the slot's task may return with its node.
@@ -96,7 +67,7 @@ impl Reconciler<'_, '_> {
         let homes = self.input.slots.values().filter_map(|slot| slot.home);
         let next = tasks
             .filter_map(|task| self.task_wait_deadline(task))
-            .chain(homes.filter_map(|home| self.node_wait_deadline(home, DataClass::Local)))
+            .chain(homes.filter_map(|home| self.data().node_wait_deadline(home, DataClass::Local)))
             .min()
             .filter(|until| *until < NEVER);
         if let Some(until) = next {
@@ -106,7 +77,7 @@ impl Reconciler<'_, '_> {
 
     /// Returns the note to show for a task whose lost node is waited for.
     pub(super) fn node_wait_note(&self, task: &SlotTask) -> Option<String> {
-        let until = self.deadline(self.task_wait_deadline(task)?);
+        let until = self.data().deadline(self.task_wait_deadline(task)?);
         if self.is_started_migration(task) {
             return Some("its node is lost, so its outcome is unknown; it runs again with the next deployment".to_owned());
         }
@@ -118,17 +89,5 @@ impl Reconciler<'_, '_> {
             return Some(outage.clone());
         }
         Some(format!("waiting for its node until {until}"))
-    }
-
-    pub(super) fn deadline(&self, until: Time) -> Deadline {
-        if until == NEVER {
-            return Deadline(None);
-        }
-
-        // Rounded to the second, so that repeated plans produce the same text.
-        let now = self.input.now;
-        let left = until.since(now.time) + Duration::from_millis(500);
-        let left_nanos = u64::try_from(left.as_nanos()).unwrap_or(u64::MAX);
-        Deadline(Some(WallTime(now.wall.0.saturating_add(left_nanos))))
     }
 }

@@ -48,9 +48,9 @@ impl Reconciler<'_, '_> {
     pub(super) fn stops_first(&self, slot: &Slot) -> bool {
         // A move or backup of a volume waits for the task to stop, so it overrides start-first.
         !self.starts_first
-            || slot
-                .current()
-                .any(|task| self.keeps_running(task) && self.volume_copy_target(task).is_some())
+            || slot.current().any(|task| {
+                self.keeps_running(task) && self.data().volume_copy_target(task).is_some()
+            })
     }
 
     /// Returns whether a task of a slot, other than the one at `position`, may run on a live node.
@@ -224,25 +224,14 @@ impl Reconciler<'_, '_> {
         }
 
         let chosen = match name {
-            SlotName::Replica(_) => self.replica_node(name, slot)?,
+            SlotName::Replica(_) => self.data().replica_node(name, slot)?,
             SlotName::Node(id) => match self.request.refusal(id, self.cluster) {
                 Some(filter) => return Err(Wait::NoSuitableNode(Refusals::from(filter))),
                 None => Some(id),
             },
         };
-        self.wait_for_backup(name, chosen)?;
+        self.data().wait_for_backup(name, chosen)?;
         Ok(chosen)
-    }
-
-    /// Returns the node to which a replica is tied. The first rule that names a node, or a reason to wait, decides.
-    fn replica_node(&self, name: SlotName, slot: &Slot) -> Result<Option<NodeId>, Wait> {
-        if let Some(node) = self.preferred_node(name, slot)? {
-            return Ok(Some(node));
-        }
-        if let Some(node) = self.colocated_node(name)? {
-            return Ok(Some(node));
-        }
-        self.node_with_image_volumes(name, slot)
     }
 
     /// Returns the node to which a rebalancing moves the running task of a slot, or why that node refuses it.

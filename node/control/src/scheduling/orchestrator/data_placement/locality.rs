@@ -16,7 +16,7 @@ use shoal_protocol::spec::data_class::DataClass;
 use shoal_protocol::spec::templates::{TaskContext, volume_names};
 use shoal_protocol::value::{Slot, SlotTask, VOLUME_LIST_BYTES, volume_list_bytes};
 
-use super::Reconciler;
+use super::DataPlacement;
 use crate::scheduler::{Cluster, Node};
 use crate::scheduling::orchestrator::wait::{Location, Wait};
 use crate::scheduling::orchestrator::{occupies, task_context, template_of};
@@ -36,7 +36,7 @@ struct VolumeLocations {
 
 /// Finds the node, by host name or ID, on which a service's user wants its tasks to start. Returns `None` if no node
 /// matches, or more than one.
-pub(super) fn find_node(name: Option<&str>, cluster: &Cluster) -> Option<NodeId> {
+pub(crate) fn find_node(name: Option<&str>, cluster: &Cluster) -> Option<NodeId> {
     let name = name?;
     let mut found = cluster
         .nodes
@@ -48,10 +48,10 @@ pub(super) fn find_node(name: Option<&str>, cluster: &Cluster) -> Option<NodeId>
     }
 }
 
-impl Reconciler<'_, '_> {
+impl DataPlacement<'_, '_> {
     /// Returns whether this task belongs to an earlier version, and the user asked for another node for the current
     /// one.
-    pub(super) fn is_requested_elsewhere(&self, task: &SlotTask) -> bool {
+    pub(crate) fn is_requested_elsewhere(&self, task: &SlotTask) -> bool {
         if self.requested_node.is_none() {
             return false;
         }
@@ -458,7 +458,7 @@ impl Reconciler<'_, '_> {
 
     /// Returns the destination of a copy of one of the task's volumes: another node for a move, the task's own node for
     /// a backup. The copy waits for the task to stop.
-    pub(super) fn volume_copy_target(&self, task: &SlotTask) -> Option<NodeId> {
+    pub(crate) fn volume_copy_target(&self, task: &SlotTask) -> Option<NodeId> {
         let id = task.node?;
         let node = self.cluster.nodes.get(&id)?;
         if !node.ready || node.volumes.values().all(Option::is_none) {
@@ -471,7 +471,7 @@ impl Reconciler<'_, '_> {
 
     /// Returns an error while a volume of the slot's next task is being copied for a backup: the copy would wait for
     /// that task, too. `on` is the task's node, or `None` if the scheduler may choose any.
-    pub(super) fn wait_for_backup(&self, slot: SlotName, on: Option<NodeId>) -> Result<(), Wait> {
+    pub(crate) fn wait_for_backup(&self, slot: SlotName, on: Option<NodeId>) -> Result<(), Wait> {
         let mounts = &self.desired.spec.task_template.container_spec.mounts;
         // The first slot may keep the volumes of its image, even if the service mounts none.
         if !mounts.iter().any(Mount::is_local_volume) && slot != FIRST_SLOT {

@@ -15,15 +15,15 @@ use shoal_protocol::spec::{ModeKind, Mount, OnNodeLoss};
 use shoal_protocol::value::{Slot, SlotTask};
 use shoal_protocol::{NodeId, TaskState};
 
-use super::Reconciler;
+use super::DataPlacement;
 use crate::scheduler::Node;
-use crate::scheduling::orchestrator::template_of;
 use crate::scheduling::orchestrator::wait::Wait;
+use crate::scheduling::orchestrator::{reported_state, template_of};
 use crate::storage::data::{FIRST_SLOT, class};
 
-impl Reconciler<'_, '_> {
+impl DataPlacement<'_, '_> {
     /// Returns where a task keeps its data.
-    pub(super) fn data_class(&self, task: &SlotTask) -> DataClass {
+    pub(crate) fn data_class(&self, task: &SlotTask) -> DataClass {
         let first = self.input.slots.get(&FIRST_SLOT);
         let is_first = first.is_some_and(|slot| slot.tasks.iter().any(|other| other.id == task.id));
         let owner = if is_first {
@@ -57,13 +57,16 @@ impl Reconciler<'_, '_> {
     }
 
     /// Updates the home of a slot from the report of its newest task that has started.
-    pub(super) fn remember_home(&self, slot: &mut Slot) {
-        if !self.input.remembers_homes || !matches!(self.mode, ModeKind::Replicated { .. }) {
+    pub(crate) fn remember_home(&self, slot: &mut Slot) {
+        if !self.input.remembers_homes
+            || !matches!(self.desired.spec.mode.kind(), ModeKind::Replicated { .. })
+        {
             return;
         }
 
         let started = slot.current().find(|task| {
-            self.is_bound_to_node(task) || self.state(task) == Some(TaskState::Running)
+            self.is_bound_to_node(task)
+                || reported_state(task, self.input) == Some(TaskState::Running)
         });
         if let Some(task) = started {
             slot.home = if self.is_bound_to_node(task) {

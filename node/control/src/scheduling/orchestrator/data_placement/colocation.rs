@@ -3,17 +3,17 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use shoal_protocol::NodeId;
 use shoal_protocol::record::SlotName;
+use shoal_protocol::{NodeId, Time};
 
-use super::Reconciler;
+use super::DataPlacement;
 use crate::scheduling::orchestrator::slot;
 use crate::scheduling::orchestrator::wait::Wait;
 
 /// Time between plans for a service that waits for another one. Changes of the other service do not trigger a plan.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-impl Reconciler<'_, '_> {
+impl DataPlacement<'_, '_> {
     /// Returns the node on which other tasks use the volumes of a slot's next task; `None` if there is no such node.
     /// Returns an error with the reason if the task has to wait.
     pub(super) fn colocated_node(&self, name: SlotName) -> Result<Option<NodeId>, Wait> {
@@ -67,10 +67,10 @@ impl Reconciler<'_, '_> {
         node.is_some_and(|node| !node.failed && self.request.matches_node(id, node))
     }
 
-    /// Schedules another plan while a task may wait for another service.
-    pub(super) fn schedule_colocation_retry(&self) {
-        if self.input.sharers.unplanned.is_some() && self.slots.values().any(slot::is_pending) {
-            self.wake_at(self.input.now.time + POLL_INTERVAL);
-        }
+    /// Returns the time for another plan if a task may wait for another service.
+    pub(crate) fn colocation_retry(&self) -> Option<Time> {
+        let may_wait =
+            self.input.sharers.unplanned.is_some() && self.slots.values().any(slot::is_pending);
+        may_wait.then(|| self.input.now.time + POLL_INTERVAL)
     }
 }

@@ -4,12 +4,12 @@
 use shoal_protocol::NodeId;
 use shoal_protocol::value::SlotTask;
 
-use super::Reconciler;
+use super::DataPlacement;
 use crate::scheduler::Refusals;
 use crate::scheduling::orchestrator::template_of;
 use crate::scheduling::orchestrator::wait::Wait;
 
-impl Reconciler<'_, '_> {
+impl DataPlacement<'_, '_> {
     /// Returns the node to which the service is pinned, if any. Returns an error with the reason if tasks have to wait.
     pub(super) fn pinned_node(&self) -> Result<Option<NodeId>, Wait> {
         let Some(pin) = &self.input.sharers.pin else {
@@ -28,7 +28,7 @@ impl Reconciler<'_, '_> {
     }
 
     /// Returns true if a task mounts a volume whose data is now on another node, or a copy that is being promoted.
-    pub(super) fn is_superseded(&self, task: &SlotTask) -> bool {
+    pub(crate) fn is_superseded(&self, task: &SlotTask) -> bool {
         let (Some(pin), Some(node)) = (&self.input.sharers.pin, task.node) else {
             return false;
         };

@@ -83,9 +83,11 @@ impl StackService {
     }
 
     /// Reports whether all replicas should share their volumes. Those that do so in the `running` service continue to.
-    pub fn shares_volumes(&self, running: Option<&ServiceSpec>) -> bool {
+    /// In a cluster of one node they do so anyway, and must not lose their files when it grows.
+    pub fn shares_volumes(&self, running: Option<&ServiceSpec>, is_one_node: bool) -> bool {
         match self.replica_volumes {
             ReplicaVolumes::Shared => true,
+            ReplicaVolumes::AsDeployed if is_one_node => true,
             ReplicaVolumes::AsDeployed => running.is_some_and(|running| {
                 volume_sharing::label_value(&running.labels) == Some(volume_sharing::SHARED)
             }),

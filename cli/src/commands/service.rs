@@ -99,13 +99,17 @@ async fn check_schedule(
     Ok(())
 }
 
-/// Warns if a change gives each replica of a service its own volume. `old` is the spec before the change.
+/// Warns if a change may give a replica of a service a volume of its own. `old` is the spec before the change.
 pub(crate) fn warn_of_split_volumes(spec: &ServiceSpec, old: Option<&ServiceSpec>) {
     warn(&split_volume_warnings(spec, old));
 }
 
 pub(crate) fn split_volume_warnings(spec: &ServiceSpec, old: Option<&ServiceSpec>) -> Vec<String> {
-    let known = old.map(ServiceSpec::split_volumes).unwrap_or_default();
+    // A further replica may start on an empty volume, even if all others are on one node.
+    let known = old
+        .filter(|old| old.tasks_at_once() >= spec.tasks_at_once())
+        .map(ServiceSpec::split_volumes)
+        .unwrap_or_default();
     let name = if spec.name.is_empty() {
         "the service"
     } else {

@@ -619,16 +619,17 @@ fn share_named_volumes(stack: &mut Stack, cluster: &Cluster) {
         return;
     }
 
+    let is_one_node = cluster.nodes.len() == 1;
     for service in &mut stack.services {
         let running = cluster.spec(&service.spec.name);
-        if !service.shares_volumes(running) {
+        if !service.shares_volumes(running, is_one_node) {
             continue;
         }
 
         let spec = &mut service.spec;
         let is_split = running
             .is_some_and(|old| !old.shares_volumes() && old.common_mounts().next().is_some());
-        if !is_split && !spec.split_volumes().is_empty() {
+        if (is_one_node || !is_split) && !spec.split_volumes().is_empty() {
             spec.labels.insert(
                 volume_sharing::VOLUMES.to_owned(),
                 volume_sharing::SHARED.to_owned(),

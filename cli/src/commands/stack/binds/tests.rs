@@ -117,6 +117,56 @@ fn replicas_share_a_named_volume_unless_they_were_deployed_for_swarm() {
 }
 
 #[test]
+fn replicas_that_began_on_the_only_node_keep_sharing_their_volume_when_the_cluster_grows() {
+    let file =
+        "services: {a: {image: i, volumes: ['v:/v'], deploy: {replicas: 3}}}\nvolumes: {v: }";
+    let mut fixture = Fixture::new();
+    let second = fixture.cluster.nodes.pop().unwrap();
+    assert_eq!(fixture.plan(file).unwrap().warnings, [""; 0]);
+    fixture.deploy(file);
+
+    fixture.cluster.nodes.push(second);
+    fixture.deploy(&file.replace("replicas: 3", "replicas: 4"));
+    assert!(fixture.cluster.services["s_a"].spec.shares_volumes());
+}
+
+#[test]
+fn the_plan_warns_whenever_replicas_may_see_different_files() {
+    let file = |deploy: &str| {
+        format!(
+            "services: {{a: {{image: i, volumes: ['v:/v'], deploy: {{{deploy}}}}}}}\nvolumes: {{v: }}"
+        )
+    };
+    for (deploy, holders, want) in [
+        ("replicas: 3", "n1", None),
+        ("replicas: 2", "n1 n2", None),
+        ("replicas: 4", "n1", Some("each get a separate volume s_v")),
+        (
+            "replicas: 4, labels: {shoal.volumes: per-replica}",
+            "n1",
+            None,
+        ),
+        ("replicas: 3, labels: {shoal.volumes: shared}", "n1", None),
+        (
+            "replicas: 3, labels: {shoal.volumes: shared}",
+            "n1 n2",
+            Some("already have separate volumes s_v"),
+        ),
+    ] {
+        let mut fixture = Fixture::new();
+        fixture.deploy(&file("replicas: 3"));
+        let holders = holders.split(' ').map(str::to_owned).collect();
+        fixture.cluster.volumes.insert("s_v".to_owned(), holders);
+
+        let warnings = fixture.plan(&file(deploy)).unwrap().warnings;
+        match want {
+            Some(text) => assert!(warnings.concat().contains(text), "{deploy}: {warnings:?}"),
+            None => assert_eq!(warnings, [""; 0], "{deploy}"),
+        }
+    }
+}
+
+#[test]
 fn the_plan_names_a_device_or_label_that_no_node_has() {
     let refusal = Fixture::new()
         .plan(&file(&["/dev/dri:/dev/dri"]))

@@ -127,8 +127,29 @@ fn check_spec(spec: &ServiceSpec, cluster: &Cluster, plan: &mut Plan) -> Result<
     warnings.extend(labels::warnings(spec, None));
     warnings.extend(old.and_then(|old| node_loss_warning(spec, old)));
     warnings.extend(split_volume_warnings(spec, old));
+    warnings.extend(old.and_then(|old| late_sharing_warning(spec, old, cluster)));
     warnings.extend(constraint_warning(spec, cluster));
     Ok(())
+}
+
+/// Returns a warning if replicas are to share a volume of which they already have several. The label moves no task.
+fn late_sharing_warning(
+    spec: &ServiceSpec,
+    old: &ServiceSpec,
+    cluster: &Cluster,
+) -> Option<String> {
+    if old.shares_volumes() || !spec.shares_volumes() || spec.tasks_at_once() <= Some(1) {
+        return None;
+    }
+
+    let volume = spec.written_volumes().find(|volume| {
+        let holders = cluster.volumes.get(*volume);
+        holders.is_some_and(|holders| holders.len() > 1)
+    })?;
+    Some(format!(
+        "replicas of {} already have separate volumes {volume}, which they keep; to share one, deploy with one replica first",
+        spec.name
+    ))
 }
 
 /// Adds the step for one service of the file. Returns its entry for the rollback record, if the file changes it.

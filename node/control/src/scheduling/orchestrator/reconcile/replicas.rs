@@ -101,7 +101,8 @@ pub(super) fn staying_and_leaving(
 }
 
 /// Chooses `count` slots to remove: first those that do not run, then those in the groups, and within them on the
-/// nodes, that have the most tasks, so that the remaining ones are spread.
+/// nodes, that have the most tasks, so that the remaining ones are spread. Where replicas have separate volumes without
+/// having asked for that, the newest go instead, as the first ones have the data.
 fn surplus(reconciler: &Reconciler<'_, '_>, names: &[SlotName], count: usize) -> Vec<SlotName> {
     let mut running: Vec<RunningSlot<'_>> = Vec::new();
     let mut idle = Vec::new();
@@ -112,10 +113,12 @@ fn surplus(reconciler: &Reconciler<'_, '_>, names: &[SlotName], count: usize) ->
         }
     }
 
-    // Nodes are interleaved first and the outermost groups last, because the last pass takes precedence.
-    interleave(&mut running, |(_, groups, node)| (groups.clone(), *node));
-    for depth in (1..=reconciler.request.spread.len()).rev() {
-        interleave(&mut running, |(_, groups, _)| groups[..depth].to_vec());
+    if reconciler.desired.spec.split_volumes().is_empty() {
+        // Nodes are interleaved first and the outermost groups last, because the last pass takes precedence.
+        interleave(&mut running, |(_, groups, node)| (groups.clone(), *node));
+        for depth in (1..=reconciler.request.spread.len()).rev() {
+            interleave(&mut running, |(_, groups, _)| groups[..depth].to_vec());
+        }
     }
 
     let running = running.into_iter().rev().map(|(name, _, _)| name);

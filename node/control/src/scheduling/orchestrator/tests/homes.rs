@@ -125,6 +125,31 @@ fn a_task_goes_to_the_volumes_of_its_image_but_leaves_their_dead_node() {
 }
 
 #[test]
+fn scaling_back_removes_the_replica_that_got_an_empty_volume_unless_that_was_asked_for() {
+    for (label, value, want) in [
+        ("a", "b", [1, 2, 3]),
+        ("shoal.volumes", "per-replica", [1, 2, 4]),
+    ] {
+        let spec = |replicas: u32| {
+            let mounts = r#""Mounts":[{"Type":"volume","Source":"db","Target":"/data"}],"Image""#;
+            with_label(replicas, "a", label, value).replace(r#""Image""#, mounts)
+        };
+        let mut world = World::new(2, &spec(3));
+        world.set_failed(2, true);
+        world.settle();
+
+        world.set_failed(2, false);
+        world.set(&spec(4));
+        world.settle();
+        assert_eq!(world.nodes_used(), [1, 1, 1, 2], "{value}");
+
+        world.set(&spec(3));
+        world.settle();
+        assert_eq!(world.numbers(), want, "{value}");
+    }
+}
+
+#[test]
 fn a_single_writer_is_updated_stop_first_unless_it_is_marked_as_shared() {
     for (label, overlaps) in [("per-replica", false), ("shared", true)] {
         let start_first = |image: &str| {

@@ -182,8 +182,8 @@ async fn explain(client: &Client, suspect: &Suspect<'_>) -> Result<Vec<String>, 
             "For its full log, run: shoal service logs {source}"
         ));
     }
-    if failure.is_some() {
-        lines.extend(running_versions(name, &all, is_new));
+    if let Some(failure) = failure {
+        lines.extend(running_versions(name, &all, is_new, failure));
     } else if lines.is_empty() {
         lines.push(format!(
             "{name}: the new version may be the cause, but has printed nothing"
@@ -237,7 +237,12 @@ async fn last_output(client: &Client, task: &Task) -> Option<String> {
 }
 
 /// Returns a line for each version that has running or starting tasks.
-fn running_versions(name: &str, all: &[Task], is_new: impl Fn(&Task) -> bool) -> Vec<String> {
+fn running_versions(
+    name: &str,
+    all: &[Task],
+    is_new: impl Fn(&Task) -> bool,
+    failure: &Failure,
+) -> Vec<String> {
     let mut running: BTreeMap<(bool, String), usize> = BTreeMap::new();
     for task in all
         .iter()
@@ -252,10 +257,14 @@ fn running_versions(name: &str, all: &[Task], is_new: impl Fn(&Task) -> bool) ->
         .into_iter()
         .filter_map(|((is_new, image), count)| describe_version(name, is_new, &image, count))
         .collect();
-    if lines.is_empty() {
-        vec![format!("{name}: no task is running")]
-    } else {
+    if !lines.is_empty() {
         lines
+    } else if matches!(failure, Failure::UpdatePaused(_)) {
+        vec![format!(
+            "{name}: no task is running; the update is paused, so the next one gets the previous version"
+        )]
+    } else {
+        vec![format!("{name}: no task is running")]
     }
 }
 

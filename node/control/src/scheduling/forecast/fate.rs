@@ -156,6 +156,13 @@ fn remedy_for_waiting(store: &Store, spec: &ServiceSpec, copy: Option<Takeover>)
         None if spec.standby().is_some() => {
             "failover needs a quorum and a complete standby copy".to_owned()
         }
-        None => "keep a copy on another node with '--standby'".to_owned(),
+        None if spec.stack().is_some() => {
+            "keep a copy on another node with the label shoal.standby=1m in the stack's file"
+                .to_owned()
+        }
+        None => format!(
+            "keep a copy on another node with 'shoal service update --standby 1m {}'",
+            spec.name
+        ),
     }
 }

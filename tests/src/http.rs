@@ -85,7 +85,7 @@ pub fn request(
     send(address, &request, |bytes| parse(bytes).is_ok(), limit)
 }
 
-fn send(
+pub(crate) fn send(
     address: SocketAddr,
     request: &str,
     is_whole: impl Fn(&[u8]) -> bool,

@@ -37,6 +37,13 @@ pub fn padded(archive: &[u8], padding: &[u8]) -> Result<Vec<u8>> {
     pack(REPOSITORY, &program, architecture)
 }
 
+/// Returns the image of an archive that [`run`] wrote under another name, with a `VOLUME` at `path`.
+pub(crate) fn with_volume(archive: &[u8], repository: &str, path: &str) -> Result<Vec<u8>> {
+    let program = program_of(archive)?;
+    let architecture = architecture(&program).map_err(|error| anyhow!(error))?;
+    pack_with(repository, &program, architecture, Some(path))
+}
+
 /// Returns the program in an archive that [`run`] wrote.
 pub fn program_of(archive: &[u8]) -> Result<Vec<u8>> {
     last_file(&last_file(archive)?)
@@ -84,10 +91,23 @@ fn architecture(program: &[u8]) -> Result<&'static str, String> {
 }
 
 pub(crate) fn pack(repository: &str, program: &[u8], architecture: &str) -> Result<Vec<u8>> {
+    pack_with(repository, program, architecture, None)
+}
+
+fn pack_with(
+    repository: &str,
+    program: &[u8],
+    architecture: &str,
+    volume: Option<&str>,
+) -> Result<Vec<u8>> {
     let mut layer = tar::Builder::new(Vec::new());
     append(&mut layer, "whoami", program, 0o755)?;
     let layer = layer.into_inner()?;
-    let config = serde_json::to_vec(&config(architecture, &digest(&layer)))?;
+    let mut config = config(architecture, &digest(&layer));
+    if let Some(path) = volume {
+        config["config"]["Volumes"] = json!({path: {}});
+    }
+    let config = serde_json::to_vec(&config)?;
     let manifest = serde_json::to_vec(&json!({
         "schemaVersion": 2,
         "mediaType": "application/vnd.oci.image.manifest.v1+json",

@@ -20,6 +20,7 @@ pub mod populate;
 pub mod sample;
 pub mod since_0_4;
 pub mod since_0_6;
+pub mod since_0_7;
 pub mod surface;
 
 /// The passphrase of the backups in `tests/released/`.
@@ -40,6 +41,8 @@ pub enum Contents {
     Since0_5,
     /// A variable from a secret, and the rest of [`since_0_6`].
     Since0_6,
+    /// A stored release, and the rest of [`since_0_7`].
+    Since0_7,
 }
 
 /// A released version, as its folder tells.
@@ -78,7 +81,8 @@ impl Release {
             "984fa14" => Contents::LoadedImage,
             "5a561b2" => Contents::Since0_4,
             "ed8bd14" => Contents::Since0_5,
-            _ => Contents::Since0_6,
+            "06991b0" => Contents::Since0_6,
+            _ => Contents::Since0_7,
         }
     }
 

@@ -69,7 +69,7 @@ secrets: {{token: {{file: token}}}}
     run(command, WAIT)?.success().map(drop)
 }
 
-fn has_variable(process: i32, variable: &str) -> bool {
+pub(super) fn has_variable(process: i32, variable: &str) -> bool {
     // A process that has ended has no variables.
     let environment = fs::read_to_string(format!("/proc/{process}/environ")).unwrap_or_default();
     environment.split('\0').any(|entry| entry == variable)

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use shoal_tests::lab::{Driver, Guard, Lab, LabConfig};
 use shoal_tests::released::{
-    Contents, PASSPHRASE, Release, formats, populate, since_0_4, since_0_6, surface,
+    Contents, PASSPHRASE, Release, formats, populate, since_0_4, since_0_6, since_0_7, surface,
 };
 use shoal_tests::wait::wait_until;
 
@@ -57,6 +57,9 @@ pub(crate) fn run(dir: &Path, args: &Args) -> Result<()> {
     }
     if release.contents() >= Contents::Since0_6 {
         since_0_6::fill(&lab)?;
+    }
+    if release.contents() >= Contents::Since0_7 {
+        since_0_7::fill(&lab)?;
     }
     write("surface.txt", surface::of(&lab)?.into_iter().collect())?;
     // This comes after the surface, which must not have the events and metrics of a pull: a restarted daemon lacks them.

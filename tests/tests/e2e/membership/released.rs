@@ -4,7 +4,9 @@ use std::fs;
 
 use anyhow::{Context, Result, ensure};
 use shoal_tests::lab::{Driver, Lab};
-use shoal_tests::released::{Contents, Release, populate, since_0_4, since_0_6, surface};
+use shoal_tests::released::{
+    Contents, Release, populate, since_0_4, since_0_6, since_0_7, surface,
+};
 use shoal_tests::wait::wait_until;
 
 use crate::{WAIT, check, cluster};
@@ -69,6 +71,9 @@ fn check_release(lab: &Lab, release: &Release) -> Result<()> {
     }
     if release.contents() >= Contents::Since0_6 {
         since_0_6::check(lab)?;
+    }
+    if release.contents() >= Contents::Since0_7 {
+        since_0_7::check(lab)?;
     }
     Ok(())
 }

@@ -11,7 +11,7 @@ use shoal_tests::shoal::text;
 use shoal_tests::standby::wait_for_copies;
 use shoal_tests::wait::{wait_for, wait_until};
 
-use super::{V0_3, V0_4, V0_5, containers, replace};
+use super::{V0_3, V0_4, V0_5, V0_6, containers, replace};
 use crate::{CREATE, WAIT, check, cluster};
 
 const SITE: &str = "site.lan";
@@ -41,6 +41,12 @@ fn workloads_of_0_4_on_peers_go_forward_and_back_with_no_container_replaced() ->
 #[ignore = "needs root"]
 fn workloads_of_0_5_on_peers_go_forward_and_back_with_no_container_replaced() -> Result<()> {
     on_peers_of(V0_5)
+}
+
+#[test]
+#[ignore = "needs root"]
+fn workloads_of_0_6_on_peers_go_forward_and_back_with_no_container_replaced() -> Result<()> {
+    on_peers_of(V0_6)
 }
 
 fn on_peers_of(release: &str) -> Result<()> {

@@ -27,6 +27,16 @@ need_actionlint() {
   fi
 }
 
+# The same holds for sops.
+need_sops() {
+  local prefix=$PWD/target/tools/sops
+  PATH=$PATH:$prefix/bin
+  if ! command -v sops >/dev/null && command -v micromamba >/dev/null; then
+    loudly "installing sops from conda-forge into target/tools"
+    micromamba create --quiet --yes --no-deps --prefix "$prefix" --channel conda-forge go-sops
+  fi
+}
+
 # conda-forge has cargo-deny prebuilt. Without micromamba it is compiled, which takes minutes.
 need_cargo_deny() {
   local prefix=$PWD/target/tools/cargo-deny-$CARGO_DENY_VERSION
@@ -216,6 +226,8 @@ prepare_machine() {
 }
 
 prepare_manual() {
+  need age-keygen age
+  need_sops
   need htpasswd apache2-utils
   need knotd knot
   need knsupdate knot-dnsutils

@@ -172,6 +172,12 @@ fn standby_works_as_printed() -> Result<()> {
 
 #[test]
 #[ignore = "needs root and the tools that scripts/test manual installs"]
+fn two_machines_works_as_printed() -> Result<()> {
+    follow("two-machines")
+}
+
+#[test]
+#[ignore = "needs root and the tools that scripts/test manual installs"]
 fn update_works_as_printed() -> Result<()> {
     follow("update")
 }

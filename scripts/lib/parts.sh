@@ -163,7 +163,7 @@ run_shard-12() {
 
 part shard-13 "a checkout's optimised archive on emulated machines, and the proofs that checks of models can fail"
 run_shard-13() {
-  local package_profile=dist
+  local package_profile=checkout
   run_selected --profile shard-13
   run_proofs
 }

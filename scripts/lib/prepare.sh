@@ -155,7 +155,8 @@ prepare_stories() {
 # The stories of the archive need none of the packages that those of other machines have.
 prepare_archive() {
   prepare_emulator
-  XDG_CACHE_HOME=$PWD/target/cache SHOAL_PROFILE=${package_profile:-dev} stage 'build the archive' scripts/archive
+  XDG_CACHE_HOME=$PWD/target/cache CARGO_INSTALL_ROOT=target/cache SHOAL_PROFILE=${package_profile:-dev} \
+    stage 'build the archive' scripts/install
 }
 
 prepare_backups() {

@@ -111,7 +111,7 @@ fn a_node_works_from_the_rpm_and_from_the_archive() -> Result<()> {
     )
 }
 
-/// Returns the archive that `scripts/archive` has built, in the cache that `scripts/test` has given it.
+/// Returns the archive that `scripts/install` has built, in the cache that `scripts/test` has given it.
 fn archive() -> PathBuf {
     let name = format!("shoal-{}-x86_64.tar.gz", env!("CARGO_PKG_VERSION"));
     repository().join("target/cache/shoal").join(name)

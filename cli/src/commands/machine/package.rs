@@ -23,7 +23,7 @@ const ARCHITECTURES: [[&str; 2]; 2] = [["x86_64", "amd64"], ["aarch64", "arm64"]
 #[derive(Debug, clap::Args)]
 pub(super) struct PackageArgs {
     /// A .deb, .rpm or .tar.gz of shoal, or a directory or https:// URL with a release and its SHA256SUMS; if repeated,
-    /// each machine gets the first that fits it [default: the archive that scripts/archive has built, this binary and
+    /// each machine gets the first that fits it [default: the archive that scripts/install has built, this binary and
     /// the shoald next to it, or this binary's release]
     #[arg(long = "package", value_name = "FILE|DIR|URL", value_parser = Source::parse)]
     sources: Vec<Source>,
@@ -88,7 +88,7 @@ pub(super) enum PackageError {
     )]
     NeedsNativePackage,
     #[error(
-        "this client has no daemon to install; run 'scripts/archive {architecture}' in a checkout of shoal {}, or \
+        "this client has no daemon to install; run 'scripts/install {architecture}' in a checkout of shoal {}, or \
          name a package with --package",
         env!("CARGO_PKG_VERSION")
     )]
@@ -402,7 +402,7 @@ mod tests {
     #[tokio::test]
     async fn a_client_without_a_package_says_how_to_build_one() {
         for (facts, want) in [
-            ("architecture=aarch64", "run 'scripts/archive aarch64'"),
+            ("architecture=aarch64", "run 'scripts/install aarch64'"),
             (
                 "architecture=x86_64\npackaged=yes",
                 "'scripts/package --all'",

@@ -105,7 +105,7 @@ inspect() {
   ! findmnt -no OPTIONS -T . 2>/dev/null | grep -qw noexec ||
     fail "the new version cannot be tested, because $(findmnt -no TARGET -T .) is mounted with noexec; remount it with exec, or install shoal manually"
   said=$(files/usr/bin/shoald --version 2>&1) ||
-    fail "it does not run here (${said##*: }); name one that was built for $(uname -m) and $(getconf GNU_LIBC_VERSION), or run 'scripts/archive $(uname -m)' in a checkout"
+    fail "it does not run here (${said##*: }); name one that was built for $(uname -m) and $(getconf GNU_LIBC_VERSION), or run 'scripts/install $(uname -m)' in a checkout"
   echo "$said"
 }
 

@@ -13,7 +13,7 @@ const RELEASE_URL: Option<&str> = option_env!("SHOAL_RELEASE_URL");
 /// The packages that this client has for one CPU architecture.
 #[derive(Debug, Default)]
 pub(super) struct Defaults {
-    /// The archive that `scripts/archive` has built, and when.
+    /// The archive that `scripts/install` or `scripts/archive` has built, and when.
     archive: Option<(PathBuf, SystemTime)>,
     /// When the daemon next to this binary was built.
     daemon: Option<SystemTime>,

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Draws the demo as an animated picture: scripts/demo | docs/pictures/record_demo.py > docs/pictures/demo.svg
 
-Shows the steps at the pace of the demo, but for long pauses. Needs python3 alone.
+Shows its input from the first step or prompt on, at the same pace but for long pauses. Needs python3 alone.
 """
 
 import html
@@ -10,6 +10,7 @@ import sys
 import time
 
 STEP = r" ?\d+\. "
+PROMPT = r"( +n\d)?\$ "
 COLUMNS, ROWS = 112, 24
 LINE, LETTER = 17, 7.85  # height and width in pixels
 PAUSE_MAX, END = 1.6, 6  # seconds
@@ -19,7 +20,7 @@ STYLE = """text{font:13px ui-monospace,SFMono-Regular,Menlo,Consolas,monospace;f
 
 def css_class(line: str) -> str:
     """Returns the class of a line: a headline, a command, or bad news."""
-    for name, pattern in (("h", STEP), ("p", r" +n\d\$ "), ("b", r".* Down ")):
+    for name, pattern in (("h", STEP), ("p", PROMPT), ("b", r".*( Down |Error: )")):
         if re.match(pattern, line):
             return f' class="{name}"'
     return ""
@@ -30,7 +31,7 @@ for line in sys.stdin:
     line = line.rstrip()
     print(line, file=sys.stderr)
     passed, last = time.monotonic() - last, time.monotonic()
-    is_wanted = is_wanted or bool(re.match(STEP, line))
+    is_wanted = is_wanted or bool(re.match(STEP, line) or line.startswith("$ "))
     if not is_wanted:
         continue
     now += min(passed, PAUSE_MAX) + (0.8 if css_class(line) == ' class="h"' else 0.05)

@@ -318,4 +318,16 @@ mod tests {
         }
         assert_eq!(in_plain_words("s_web", &Failure::Exited, true), None);
     }
+
+    #[test]
+    fn only_a_paused_update_promises_the_previous_version_while_no_task_runs() {
+        for (failure, want) in [
+            (Failure::UpdatePaused(String::new()), true),
+            (Failure::NotRestarted(String::new()), false),
+        ] {
+            let lines = running_versions("s_db", &[], |_| true, &failure).concat();
+            assert!(lines.starts_with("s_db: no task is running"), "{lines}");
+            assert_eq!(lines.contains("previous version"), want, "{lines}");
+        }
+    }
 }

@@ -9,7 +9,8 @@
 //! - A task whose node failed stays wanted until its replacement has a node, and a stateless one until its replacement
 //!   runs. So it keeps running if its node returns before that.
 //! - Scaling down removes slots that do not run first, then those on the nodes with the most tasks of the service, then
-//!   the highest numbers. New slots take the lowest free numbers.
+//!   the highest numbers. The nodes do not count if replicas have separate volumes without a label that asks for them.
+//!   New slots take the lowest free numbers.
 //!
 //! The planner relies on each node to stop and remove every task that is no longer in any slot.
 

@@ -166,6 +166,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         may_found: config.bootstrap_expect.is_some(),
         storage: storage.clone(),
         is_output_open: config.workers_read_all_logs,
+        shares_images: config.image_sharing,
         log_archive: log_archive.clone(),
         data_dir: config.data_dir.clone(),
     };

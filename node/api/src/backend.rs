@@ -211,6 +211,9 @@ pub trait LogsBackend {
 
     /// Returns true if the operator lets every worker read the output of this node's tasks.
     fn workers_read_all_logs(&self) -> bool;
+
+    /// Returns true if the operator lets this node send images to other nodes. A built image is sent regardless.
+    fn shares_images(&self) -> bool;
 }
 
 /// The operations behind `/shoal/*`, which Docker does not have.

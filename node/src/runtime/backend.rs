@@ -53,6 +53,8 @@ pub struct Own {
     pub storage: Arc<LazyStorage>,
     /// True if every worker may read the output of the node's tasks.
     pub is_output_open: bool,
+    /// The setting `image-sharing`.
+    pub shares_images: bool,
     /// The output of the node's removed tasks.
     pub log_archive: Arc<LogArchive>,
     /// The directory whose disk is reported.
@@ -306,5 +308,9 @@ impl LogsBackend for NodeBackend {
 
     fn workers_read_all_logs(&self) -> bool {
         self.own.is_output_open
+    }
+
+    fn shares_images(&self) -> bool {
+        self.own.shares_images
     }
 }

@@ -1,4 +1,4 @@
-//! Downloads the built image of a task from a manager.
+//! Downloads the built or loaded image of a task from a manager.
 //!
 //! Workers are not asked: an archive names its own tags, so its sender could replace any image of this node.
 
@@ -12,6 +12,7 @@ use futures::{StreamExt, TryStreamExt};
 use shoal_api::{ApiError, read_error_message};
 use shoal_control::membership::view::Health;
 use shoal_protocol::credentials::token::Role;
+use shoal_protocol::image::is_built;
 use shoal_protocol::{NodeId, TaskId};
 use shoal_volumes::moves::TarStream;
 
@@ -19,11 +20,19 @@ use super::command::LoopHandle;
 use super::peer_api::call_peer;
 use crate::agent::BuiltImages;
 
-pub(super) struct FromManagers(pub(super) LoopHandle);
+pub(super) struct FromManagers {
+    pub(super) event_loop: LoopHandle,
+    /// The setting `image-sharing`. A built image has no other source, so it is downloaded regardless.
+    pub(super) shares_images: bool,
+}
 
 #[async_trait]
 impl BuiltImages for FromManagers {
     async fn download(&self, task: TaskId, image: &str) -> Result<TarStream, String> {
+        if !self.shares_images && !is_built(image) {
+            return Err("image-sharing is off".to_owned());
+        }
+
         let mut cause = "no other manager is reachable".to_owned();
         for manager in self.managers().await {
             match self.request(manager, task, image).await {
@@ -41,7 +50,7 @@ impl BuiltImages for FromManagers {
 impl FromManagers {
     /// Returns the other managers that are alive.
     async fn managers(&self) -> Vec<NodeId> {
-        let managers = self.0.read_control(|control, _| {
+        let managers = self.event_loop.read_control(|control, _| {
             let control = control?;
             let managers = control
                 .store()
@@ -63,7 +72,7 @@ impl FromManagers {
         image: &str,
     ) -> Result<TarStream, ApiError> {
         let transport = self
-            .0
+            .event_loop
             .read_member(|member| Ok(member.shells().transport))
             .await?;
         let request = Request::get(format!("/tasks/{task}/image?image={image}"))

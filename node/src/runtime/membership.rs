@@ -381,7 +381,10 @@ impl Daemon {
             None => None,
         };
 
-        let built_images = Arc::new(FromManagers(self.event_loop.clone()));
+        let built_images = Arc::new(FromManagers {
+            event_loop: self.event_loop.clone(),
+            shares_images: self.config.image_sharing,
+        });
         let agent = Agent::spawn(
             driver.clone(),
             files.with_storage(&self.config.data_dir, driver.volumes()),

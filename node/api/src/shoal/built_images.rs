@@ -109,8 +109,8 @@ pub(super) async fn of_task(
         })
         .ok_or_else(forbidden)?;
     let image = match find_loaded(&api, &container).await? {
-        Some(loaded) => loaded,
-        None => parse_built(&container.image)?,
+        Some(loaded) if api.backend.shares_images() => loaded,
+        Some(_) | None => parse_built(&container.image)?,
     };
 
     let permit = api.image_transfer_permits.acquire(peer).await;

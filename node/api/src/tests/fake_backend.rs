@@ -412,6 +412,10 @@ impl LogsBackend for FakeBackend {
     fn workers_read_all_logs(&self) -> bool {
         false
     }
+
+    fn shares_images(&self) -> bool {
+        true
+    }
 }
 
 #[async_trait]

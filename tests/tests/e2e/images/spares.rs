@@ -100,6 +100,48 @@ fn join_late(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
+#[test]
+#[ignore = "needs root"]
+fn a_node_without_image_sharing_neither_sends_nor_gets_a_loaded_image() -> Result<()> {
+    let cluster = cluster(2, Driver::Embedded, |config| config.managers = Some(1))?;
+    cluster.form()?;
+    check(&cluster, without_sharing(&cluster))
+}
+
+fn without_sharing(lab: &Lab) -> Result<()> {
+    let restart = |node: usize, shares: bool| {
+        lab.node(node).stop()?;
+        lab.node(node)
+            .start_with(&[format!("--image-sharing={shares}")])?;
+        lab.node(node).wait_answers(WAIT)?;
+        wait_until("all nodes are ready", WAIT, || lab.all_ready())
+    };
+    let shoal = lab.node(1).shoal();
+    let archive = repository().join("target/demo/whoami.tar");
+    shoal.ok(&["image", "load", "-i", &archive.to_string_lossy()])?;
+    let create = |name: &str| {
+        let flags = ["--name", name, "--constraint", "node.hostname==n2", IMAGE];
+        shoal.ok(&[&["service", "create", "--detach"], &flags[..]].concat())
+    };
+
+    for node in [1, 2] {
+        restart(node, false)?;
+        let name = format!("off-on-n{node}");
+        create(&name)?;
+        wait_until(&format!("{name} lacks its image"), WAIT, || {
+            let errors = ["--no-trunc", "--format", "{{.Error}}", &name];
+            let errors = shoal.ok(&[&["service", "ps"], &errors[..]].concat())?;
+            Ok(errors.contains("No such image"))
+        })?;
+        shoal.ok(&["service", "rm", &name])?;
+        restart(node, true)?;
+        ensure!(lab.node(2).shoal().json(&["image", "ls"])?.is_empty());
+    }
+
+    create("on")?;
+    wait_for_copies(lab, 2)
+}
+
 fn crash_the_tasks_node(lab: &Lab) -> Result<()> {
     let home = lab.running().find(|node| !node.tasks().is_empty());
     home.context("no node runs the task")?.crash()?;

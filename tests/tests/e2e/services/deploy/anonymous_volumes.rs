@@ -31,11 +31,13 @@ fn keep_data(lab: &Lab) -> Result<()> {
     deploy("environment: [V=2]")?;
     laptop.expect("db", read, kept)?;
 
-    let hostname = || shoal.ok(&["exec", "app_db", "cat", "/etc/hostname"]);
-    let before = hostname()?;
+    laptop.expect("db", "touch /crashed", "")?;
     // The task may end before the command has answered.
     shoal.run(&["exec", "app_db", "touch", "/db/crash"])?;
-    wait_until("another task runs", WAIT, || Ok(hostname()? != before))?;
+    wait_until("another task runs", WAIT, || {
+        laptop.expect("db", "test ! -e /crashed", "")?;
+        Ok(true)
+    })?;
     laptop.expect("db", read, kept)?;
 
     deploy("scale: 3")?;

@@ -211,9 +211,6 @@ pub trait LogsBackend {
 
     /// Returns true if the operator lets every worker read the output of this node's tasks.
     fn workers_read_all_logs(&self) -> bool;
-
-    /// Returns true if the operator lets this node send images to other nodes. A built image is sent regardless.
-    fn shares_images(&self) -> bool;
 }
 
 /// The operations behind `/shoal/*`, which Docker does not have.
@@ -312,6 +309,9 @@ pub trait ShoalBackend {
 
     /// Returns the nodes to which this node keeps a link even while it is idle.
     async fn neighbours(&self) -> Result<Vec<NodeId>, ApiError>;
+
+    /// Returns true if the operator lets this node send images to other nodes. A built image is sent regardless.
+    fn shares_images(&self) -> bool;
 
     /// Returns whether a node is allowed to fetch the image with this digest or ID.
     async fn may_fetch_image(&self, node: NodeId, digest: String) -> Result<bool, ApiError>;

@@ -309,8 +309,4 @@ impl LogsBackend for NodeBackend {
     fn workers_read_all_logs(&self) -> bool {
         self.own.is_output_open
     }
-
-    fn shares_images(&self) -> bool {
-        self.own.shares_images
-    }
 }

@@ -412,10 +412,6 @@ impl LogsBackend for FakeBackend {
     fn workers_read_all_logs(&self) -> bool {
         false
     }
-
-    fn shares_images(&self) -> bool {
-        true
-    }
 }
 
 #[async_trait]
@@ -504,6 +500,10 @@ impl ShoalBackend for FakeBackend {
 
     async fn scene(&self) -> Result<shoal_control::scheduling::forecast::Scene, ApiError> {
         Err(ApiError::unsupported("a forecast"))
+    }
+
+    fn shares_images(&self) -> bool {
+        true
     }
 
     async fn may_fetch_image(&self, _: NodeId, _: String) -> Result<bool, ApiError> {

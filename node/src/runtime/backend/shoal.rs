@@ -164,6 +164,10 @@ impl ShoalBackend for NodeBackend {
         Ok(read.await?)
     }
 
+    fn shares_images(&self) -> bool {
+        self.own.shares_images
+    }
+
     async fn may_fetch_image(&self, node: NodeId, digest: String) -> Result<bool, ApiError> {
         self.read_control(move |control, _| {
             Keepers::new(control.store(), |node| control.nodes().health(node))

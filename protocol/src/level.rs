@@ -30,7 +30,7 @@ impl Level {
     pub const FIRST: Level = Level(2);
 
     /// The level of this version, the highest that it supports.
-    pub const CURRENT: Level = Level(8);
+    pub const CURRENT: Level = Level(9);
 
     /// From this level on, nodes prepare a task's successor while the task still runs (desired state
     /// [`crate::TaskState::Ready`]).

@@ -239,7 +239,7 @@ prepare_manual() {
   fetch_for_image django docs/examples/django/requirements.txt
   fetch_for_image aws-cli tests/manual/images/aws-cli/requirements.txt
   need_newest_client
-  build_release 06991b0
+  build_release "$LAST_RELEASE"
 }
 
 prepare_networks() {

@@ -532,7 +532,7 @@ async fn a_newer_layout_is_refused() {
     drop(database);
     assert!(matches!(
         refused(dir.path()),
-        DiskError::Newer { version: 9, .. }
+        DiskError::Newer { version: 10, .. }
     ));
 }
 

@@ -6,7 +6,8 @@ use shoal_protocol::Level;
 pub(super) const HELLO: StreamProtocol = StreamProtocol::new("/shoal/hello/1");
 /// The protocols by which nodes join, in the order in which they are proposed. The messages are the same; the protocol
 /// only identifies the level that both nodes support.
-pub(super) const JOIN: [(StreamProtocol, Level); 7] = [
+pub(super) const JOIN: [(StreamProtocol, Level); 8] = [
+    (StreamProtocol::new("/shoal/join/9"), Level(9)),
     (StreamProtocol::new("/shoal/join/8"), Level(8)),
     (StreamProtocol::new("/shoal/join/7"), Level(7)),
     (StreamProtocol::new("/shoal/join/6"), Level(6)),
@@ -19,7 +20,8 @@ pub(super) const JOIN: [(StreamProtocol, Level); 7] = [
 pub(super) const PEER: StreamProtocol = StreamProtocol::new("/shoal/peer/1");
 /// The protocols of the control stream in order of preference, each with its level. The last is no longer supported:
 /// negotiating it reveals a peer that is too old or has no protocol in common.
-pub(super) const CONTROL: [(StreamProtocol, Level); 8] = [
+pub(super) const CONTROL: [(StreamProtocol, Level); 9] = [
+    (StreamProtocol::new("/shoal/control/9"), Level(9)),
     (StreamProtocol::new("/shoal/control/8"), Level(8)),
     (StreamProtocol::new("/shoal/control/7"), Level(7)),
     (StreamProtocol::new("/shoal/control/6"), Level(6)),

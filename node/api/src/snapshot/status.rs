@@ -520,9 +520,9 @@ mod tests {
         let mut facts = facts();
         facts.level = Level::FIRST;
         for (versions, want) in [
-            (["0.7.0", "0.6.0"], 0),
-            (["0.7.0", ""], 0),
-            (["0.7.0", "0.7.1"], 1),
+            (["0.8.0", "0.7.0"], 0),
+            (["0.8.0", ""], 0),
+            (["0.8.0", "0.8.1"], 1),
         ] {
             for (node, version) in facts.nodes.iter_mut().zip(versions) {
                 node.status.as_mut().unwrap().version = version.to_owned();

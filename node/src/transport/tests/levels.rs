@@ -97,7 +97,7 @@ async fn the_version_before_is_linked_until_the_upgrade_is_finished() {
         panic!("admitted")
     };
     assert!(
-        reason.to_string().ends_with("install shoal 0.7 or later"),
+        reason.to_string().ends_with("install shoal 0.8 or later"),
         "{reason}"
     );
     expect_incompatible(&mut a, key.node_id()).await;

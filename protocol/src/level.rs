@@ -158,6 +158,10 @@ impl Level {
     /// From this level on, a user's job sets the records of ACME's DNS-01 challenges ([`crate::credentials::tls::DnsChallenge`]).
     pub const DNS_CHALLENGES: Level = Level(8);
 
+    /// From this level on, nodes report the volumes of sent files to which no task has written
+    /// ([`crate::value::NodeStatus::unwritten_volumes`]).
+    pub const UNWRITTEN_VOLUMES: Level = Level(9);
+
     /// From this level on, a slot counts its restarts ([`crate::value::Slot::restarts`]).
     pub const COUNTED_RESTARTS: Level = Level(8);
 

@@ -781,7 +781,7 @@ mod round_trip {
         // The last field is there only if it says something.
         let status = NodeStatus {
             hostname: "n1".to_owned(),
-            devices: ["vendor.test/gpu=0".to_owned()].into(),
+            unwritten_volumes: ["conf".to_owned()].into(),
             ..NodeStatus::default()
         };
         let status = Value::NodeStatus(status);

@@ -35,7 +35,7 @@ pub use project::Request;
 pub use reader::{FILE_BYTES_MAX, ReadFile, STDIN};
 pub use stack::{
     Bind, Build, Condition, Dependency, ExplicitSettings, IMAGE_LABEL, Inactive, NAMESPACE_LABEL,
-    ReplicaVolumes, Stack, StackService,
+    Stack, StackService,
 };
 
 use crate::model::Project;

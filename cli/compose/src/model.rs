@@ -14,7 +14,7 @@ use shoal_protocol::json::read_value;
 use crate::error::Fault;
 use crate::project::Merged;
 use crate::schema::{BUILD, NETWORK, SERVICE, find};
-use crate::tree::{entries, remove, text};
+use crate::tree::{entries, remove};
 
 mod deploy;
 mod pre_start;
@@ -45,7 +45,6 @@ pub(crate) struct Project {
     pub(crate) name: String,
     /// Absolute path of the project's directory.
     pub(crate) directory: String,
-    pub(crate) version: String,
     /// The services of active profiles.
     pub(crate) services: Services,
     /// The other services, with only the keys in [`USES`].
@@ -129,7 +128,6 @@ impl Project {
             inactive,
             mut legacy,
         } = merged;
-        let version = text(&tree["version"]).to_owned();
 
         let mut parents = pre_start::expand(&mut tree, &name)?;
         let mut services = read_section("services", remove(&mut tree, "services"), read_service)?;
@@ -153,7 +151,6 @@ impl Project {
         Ok(Self {
             name,
             directory,
-            version,
             services,
             inactive: read_section("services", inactive, read_object)?,
             networks: read_section("networks", remove(&mut tree, "networks"), read_network)?,

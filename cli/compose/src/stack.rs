@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::Deserialize;
 use shoal_protocol::docker_api::FileBody;
 use shoal_protocol::object::network::NetworkRequest;
-use shoal_protocol::spec::{Maybe, ServiceSpec, volume_sharing};
+use shoal_protocol::spec::{Maybe, ServiceSpec};
 
 use crate::legacy::Legacy;
 
@@ -63,8 +63,6 @@ pub struct StackService {
     pub is_one_shot: bool,
     /// True for `network_mode: host`, which lets services reach each other on Compose's single host.
     pub has_host_network: bool,
-    /// Whether the file expects the replicas to share their named volumes.
-    pub replica_volumes: ReplicaVolumes,
     /// The update settings that the file sets explicitly.
     pub explicit: ExplicitSettings,
     /// How its image is built.
@@ -80,19 +78,6 @@ impl StackService {
     /// Compose interprets differently.
     pub fn reinterpreted(&self, running: &ServiceSpec) -> Vec<String> {
         self.legacy.changes(running, &self.spec)
-    }
-
-    /// Reports whether all replicas should share their volumes. Those that do so in the `running` service continue to.
-    /// In a cluster of one node they do so anyway, and must not lose their files when it grows.
-    pub fn shares_volumes(&self, running: Option<&ServiceSpec>, is_one_node: bool) -> bool {
-        match self.replica_volumes {
-            ReplicaVolumes::Shared => true,
-            ReplicaVolumes::AsDeployed if is_one_node => true,
-            ReplicaVolumes::AsDeployed => running.is_some_and(|running| {
-                volume_sharing::label_value(&running.labels) == Some(volume_sharing::SHARED)
-            }),
-            ReplicaVolumes::PerNode => false,
-        }
     }
 
     /// Keeps Swarm's default where a running service has it and the file sets nothing, so that no task is replaced.
@@ -114,18 +99,6 @@ pub struct ExplicitSettings {
     pub rollback_order: bool,
     /// True if it has a parallelism or a delay, for updates or for rollbacks.
     pub pace: bool,
-}
-
-/// The meaning of a named volume for the replicas of a service that has no label for it.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum ReplicaVolumes {
-    /// All replicas see the same files, as on Compose's single host.
-    #[default]
-    Shared,
-    /// The service was written for Swarm, so each node has a volume of its own, unless they share one already.
-    AsDeployed,
-    /// Each node has a volume of its own, as the file says where the replicas run.
-    PerNode,
 }
 
 /// An entry of `depends_on` with a condition.

@@ -15,6 +15,8 @@ pub(super) mod update;
 use clap::Subcommand;
 
 use shoal_protocol::Level;
+use shoal_protocol::docker_api::{PlanRequest, PlanReview, PlannedService};
+use shoal_protocol::spec::image_volumes::IMAGE_VOLUMES;
 use shoal_protocol::spec::volume_sharing::{PER_REPLICA, SHARED, VOLUMES};
 use shoal_protocol::spec::{ServiceSpec, schedule};
 
@@ -22,7 +24,6 @@ use crate::client::Client;
 use crate::commands::cluster::upgrade;
 use crate::commands::volume;
 use crate::error::CliError;
-use crate::output::warn;
 
 /// The subcommands of `shoal service`.
 #[derive(Debug, Subcommand)]
@@ -99,29 +100,45 @@ async fn check_schedule(
     Ok(())
 }
 
-/// Warns if a change may give a replica of a service a volume of its own. `old` is the spec before the change.
-pub(crate) fn warn_of_split_volumes(spec: &ServiceSpec, old: Option<&ServiceSpec>) {
-    warn(&split_volume_warnings(spec, old));
-}
-
-pub(crate) fn split_volume_warnings(spec: &ServiceSpec, old: Option<&ServiceSpec>) -> Vec<String> {
+/// Refuses a change that adds replicas to a service with storage, until a label says whether they share it. `old` is
+/// the spec before the change.
+async fn check_replicas(
+    client: &Client,
+    spec: &ServiceSpec,
+    old: Option<&ServiceSpec>,
+) -> Result<(), CliError> {
     // A further replica may start on an empty volume, even if all others are on one node.
+    let is_growing = old.is_none_or(|old| old.tasks_at_once() < spec.tasks_at_once());
     let known = old
-        .filter(|old| old.tasks_at_once() >= spec.tasks_at_once())
+        .filter(|_| !is_growing)
         .map(ServiceSpec::split_volumes)
         .unwrap_or_default();
-    let name = if spec.name.is_empty() {
-        "the service"
-    } else {
-        &spec.name
-    };
-
-    let mut warnings = Vec::new();
-    for volume in spec.split_volumes().difference(&known) {
-        warnings.push(format!(
-            "replicas of {name} on different nodes each get a separate volume {volume}; set the label \
-             {VOLUMES}={SHARED} to keep them on one node, or {VOLUMES}={PER_REPLICA} if this is intended"
-        ));
+    if let Some(volume) = spec.split_volumes().difference(&known).next() {
+        return Err(CliError::Failed(format!(
+            "replicas on different nodes would each get a separate volume {volume}, and those on one node would write \
+             to it at once; set the label {VOLUMES}={SHARED} to let all share it on one node, or \
+             {VOLUMES}={PER_REPLICA} to let each node have its own"
+        )));
     }
-    warnings
+
+    // Only the cluster knows the data in host directories and in the volumes of images.
+    let gets_replicas = old.is_some() && is_growing && spec.tasks_at_once() > Some(1);
+    let may_have_data =
+        spec.data_mounts().next().is_some() || spec.labels.contains_key(IMAGE_VOLUMES);
+    if !gets_replicas || !may_have_data {
+        return Ok(());
+    }
+    let request = PlanRequest {
+        writes: vec![PlannedService {
+            name: spec.name.clone(),
+            spec: Some(spec.clone()),
+            ..PlannedService::default()
+        }],
+        ..PlanRequest::default()
+    };
+    let review: PlanReview = client.post("/shoal/plan", &request).await?;
+    if review.added_writers.is_empty() {
+        return Ok(());
+    }
+    Err(CliError::Failed(review.added_writers.join("\n")))
 }

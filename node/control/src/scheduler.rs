@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use shoal_protocol::credentials::token::Role;
-use shoal_protocol::spec::data_class::{DataClass, Observed};
+use shoal_protocol::spec::data_class::DataClass;
 use shoal_protocol::spec::device_request::{self, DeviceRequest};
 use shoal_protocol::spec::{
     Availability, Constraint, GenericResources, LogDriver, Mount, NodeSpec, Platform, PortConfig,
@@ -97,10 +97,13 @@ pub struct Node {
     /// True if the node has the log driver `journald`.
     pub has_journald: bool,
     /// Named volumes on the node, each with the node for which it is being copied, if any: another one to which it
-    /// moves, or this one for a backup. The copy waits for the volume's tasks to stop.
+    /// moves, or this one for a backup. The copy waits for the volume's tasks to stop. Those that any node can
+    /// make again are left out while they are at rest.
     pub volumes: BTreeMap<String, Option<NodeId>>,
     /// See [`NodeStatus::nonempty_image_volumes`].
     pub nonempty_image_volumes: BTreeSet<String>,
+    /// See [`NodeStatus::unwritten_volumes`].
+    pub unwritten_volumes: BTreeSet<String>,
     /// Resources that tasks use on the node.
     pub usage: Usage,
 }
@@ -117,6 +120,9 @@ impl Node {
         };
         let Some(status) = status else { return node };
 
+        let mut volumes = status.volumes.clone();
+        volumes.retain(|name, to| to.is_some() || !status.unwritten_volumes.contains(name));
+
         Self {
             hostname: status.hostname.clone(),
             address: status.address.map(|address| address.ip()),
@@ -132,7 +138,8 @@ impl Node {
                 || Level::from_version(&status.version) >= Some(Level::TERMINALS),
             has_journald: status.has_engine()
                 || Level::from_version(&status.version) >= Some(Level::JOURNALD),
-            volumes: status.volumes.clone(),
+            volumes,
+            unwritten_volumes: status.unwritten_volumes.clone(),
             nonempty_image_volumes: status.nonempty_image_volumes.clone(),
             unfit: status.unfitness.as_ref().map(|unfitness| unfitness.kind),
             ..node
@@ -187,6 +194,7 @@ impl Default for Node {
             has_journald: true,
             volumes: BTreeMap::new(),
             nonempty_image_volumes: BTreeSet::new(),
+            unwritten_volumes: BTreeSet::new(),
             usage: Usage::default(),
         }
     }
@@ -496,7 +504,7 @@ impl<'a> Request<'a> {
 
 /// See [`Request::is_stateful`].
 pub fn is_stateful(template: &TaskTemplate) -> bool {
-    DataClass::of(&template.container_spec, Observed::default()) != DataClass::Stateless
+    DataClass::declared(&template.container_spec) != DataClass::Stateless
 }
 
 /// Returns whether a template uses a log or volume plugin, which the embedded driver lacks.

@@ -291,8 +291,10 @@ impl Member {
             checks,
             oversized,
             mut nonempty_image_volumes,
+            mut unwritten_volumes,
         } = self.standby.borrow_and_update().clone();
         nonempty_image_volumes.retain(|name| volumes.contains_key(name));
+        unwritten_volumes.retain(|name| volumes.contains_key(name));
 
         self.update_status(|status| {
             status.volumes = volumes;
@@ -300,6 +302,7 @@ impl Member {
             status.volume_checks = checks;
             status.oversized_copies = oversized;
             status.nonempty_image_volumes = nonempty_image_volumes;
+            status.unwritten_volumes = unwritten_volumes;
         });
     }
 

@@ -52,6 +52,7 @@ use crate::{block_in_place, marker};
 mod admission;
 mod backup;
 mod cleanup;
+mod conflicts;
 mod copy;
 mod destination;
 mod restore;

@@ -37,6 +37,8 @@ pub struct PlannedService {
     pub renamed_from: String,
     /// True if the write only stops the service or removes one of its routes, to prepare for a later write.
     pub is_interim: bool,
+    /// True if the client has added the label `shoal.volumes`, so that the label is no decision of the user.
+    pub implies_sharing: bool,
 }
 
 /// The response to `POST /shoal/plan`.

@@ -85,6 +85,9 @@ pub struct KnownVolume {
     /// If no service mounts it: the service or stack that it is left over from, such as `stack shop`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub left_by: String,
+    /// True if it is known to hold nothing that a task has written.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_unwritten: bool,
 }
 
 /// The progress of a volume's move to another node, or of its copy for a backup.

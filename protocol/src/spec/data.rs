@@ -92,7 +92,7 @@ impl Mount {
         let is_per_task = TASK_PLACEHOLDERS
             .iter()
             .any(|placeholder| self.source.contains(placeholder));
-        if is_per_task {
+        if is_per_task || self.driver_option("type") == Some("tmpfs") {
             return None;
         }
 
@@ -121,11 +121,15 @@ impl Mount {
             return Some(clean_path(&self.source));
         }
 
-        let driver = self.volume_options.as_ref()?.driver_config.as_ref()?;
-        let device = driver.options.get("device")?;
-        let mut words = driver.options.get("o")?.split(',');
+        let device = self.driver_option("device")?;
+        let mut words = self.driver_option("o")?.split(',');
         let is_bind = words.any(|word| word == "bind" || word == "rbind");
         is_bind.then(|| clean_path(device))
+    }
+
+    fn driver_option(&self, name: &str) -> Option<&str> {
+        let driver = self.volume_options.as_ref()?.driver_config.as_ref()?;
+        driver.options.get(name).map(String::as_str)
     }
 
     /// Returns the storage of this mount if tasks can write to it.

@@ -4,6 +4,7 @@
 //! labels of a service override them. A test compares it with the matrix in docs/services.md.
 
 use super::ContainerSpec;
+use super::data::Sharing;
 
 /// Where a task keeps data that outlives it. Of several classes that apply, the last one counts.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -11,13 +12,12 @@ pub enum DataClass {
     /// Nowhere.
     #[default]
     Stateless,
-    /// It keeps a volume of its image, in which its node has seen no file.
-    EmptyImageVolume,
-    /// It mounts writable storage that is not known to be a directory on its node's disks, such as NFS.
+    /// It has writable storage, but a successor on another node would neither miss data nor be an unwanted second
+    /// writer: nothing has been written yet, or its replicas share storage that all nodes reach.
+    Portable,
+    /// It is the only writer of storage that is not known to be on its node's disks, such as NFS.
     Shared,
-    /// It keeps a volume of its image that holds files. It may be a database or a cache.
-    ImageVolume,
-    /// It writes to a named volume or a directory on its node's disks.
+    /// It has data in a volume or a directory on its node's disks.
     Local,
 }
 
@@ -30,6 +30,10 @@ pub struct Observed {
     pub has_image_volumes: bool,
     /// True if such a volume holds a file.
     pub has_image_data: bool,
+    /// True if all writable storage in the task's spec is volumes that hold nothing but the files that were sent.
+    pub has_only_sent_files: bool,
+    /// True if the task is known not to run.
+    pub is_stopped: bool,
 }
 
 /// Something that may take a task off its node.
@@ -56,8 +60,6 @@ pub enum Event {
 pub enum Outcome {
     /// A task on another node replaces it.
     Move,
-    /// It waits for its node for a [limited time](super::node_loss::TIMEOUT_WITH_IMAGE_DATA), and then moves.
-    Wait,
     /// It keeps its node.
     Stay,
     /// It runs beside its successor.
@@ -67,40 +69,49 @@ pub enum Outcome {
 }
 
 impl DataClass {
-    /// Returns the class of a task with this container.
-    pub fn of(container: &ContainerSpec, observed: Observed) -> Self {
-        if observed.keeps_data {
-            Self::Local
-        } else if observed.has_image_data {
-            Self::ImageVolume
-        } else if container.data_mounts().next().is_some() {
+    /// Returns the class of a task with this container, in a service that allows this `sharing`.
+    pub fn of(container: &ContainerSpec, sharing: Sharing, observed: Observed) -> Self {
+        if observed.has_image_data || observed.keeps_data && !observed.has_only_sent_files {
+            return Self::Local;
+        }
+
+        let is_only_writer = container.mounts.iter().any(|mount| {
+            let may_be_remote = mount.data().filter(|_| !mount.is_local_volume());
+            may_be_remote.is_some_and(|data| !sharing.allows(data.storage.is_template()))
+        });
+        if is_only_writer && !observed.is_stopped {
             Self::Shared
-        } else if observed.has_image_volumes {
-            Self::EmptyImageVolume
+        } else if observed.has_image_volumes || container.data_mounts().next().is_some() {
+            Self::Portable
         } else {
             Self::Stateless
         }
     }
 
+    /// Returns the class of a task as far as its container's spec shows it.
+    pub fn declared(container: &ContainerSpec) -> Self {
+        Self::of(container, Sharing::Nothing, Observed::default())
+    }
+
     /// Returns what an event does to a task of this class.
     pub fn on(self, event: Event) -> Outcome {
-        use Outcome::{Move, Overlap, Stay, StopFirst, Wait};
+        use Outcome::{Move, Overlap, Stay, StopFirst};
 
         #[rustfmt::skip]
         let row = match event {
-            //                    Stateless Empty      Shared     Image      Local
-            Event::NodeLoss =>   [Move,     Move,      Move,      Wait,      Stay],
-            Event::FalseAlarm => [Stay,     Stay,      Move,      Move,      Move],
-            Event::QuorumLoss => [Move,     Stay,      Stay,      Stay,      Stay],
-            Event::Unfit =>      [Move,     Stay,      Stay,      Stay,      Stay],
-            Event::Drain =>      [Move,     Move,      Move,      Move,      Stay],
-            Event::Rebalance =>  [Move,     Move,      Move,      Stay,      Stay],
-            Event::Update =>     [Overlap,  StopFirst, StopFirst, StopFirst, StopFirst],
+            //                    Stateless Portable   Shared     Local
+            Event::NodeLoss =>   [Move,     Move,      Stay,      Stay],
+            Event::FalseAlarm => [Stay,     Stay,      Move,      Move],
+            Event::QuorumLoss => [Move,     Stay,      Stay,      Stay],
+            Event::Unfit =>      [Move,     Stay,      Stay,      Stay],
+            Event::Drain =>      [Move,     Move,      Move,      Stay],
+            Event::Rebalance =>  [Move,     Move,      Move,      Stay],
+            Event::Update =>     [Overlap,  StopFirst, StopFirst, StopFirst],
         };
         row[self as usize]
     }
 
-    /// Returns true if an event moves a task of this class without a wait.
+    /// Returns true if an event moves a task of this class.
     pub fn moves_on(self, event: Event) -> bool {
         self.on(event) == Outcome::Move
     }
@@ -109,6 +120,6 @@ impl DataClass {
 impl super::ServiceSpec {
     /// Returns the class of the service's tasks as far as the spec shows it, which is all that a client knows.
     pub fn declared_class(&self) -> DataClass {
-        DataClass::of(&self.task_template.container_spec, Observed::default())
+        DataClass::declared(&self.task_template.container_spec)
     }
 }

@@ -1,7 +1,7 @@
 //! The volumes that an image declares with `VOLUME`, and that the first replica of a service keeps from task to task.
 //!
 //! Compose passes such a volume from a container to its successor. Many images declare one without having data, so a
-//! service waits for a lost node only if the volume holds files, and only for a while.
+//! service waits for a lost node only if the volume holds files.
 //!
 //! As with Compose, a service that is removed and created again gets new
 //! volumes, unless it names their [`Owner`].

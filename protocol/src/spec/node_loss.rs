@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::data_class::{DataClass, Event, Outcome};
+use super::data_class::{DataClass, Event};
 use super::{ServiceSpec, SpecError};
 use crate::labels::table;
 
@@ -30,9 +30,6 @@ pub const PROMOTE: &str = "promote";
 /// Default grace period for the failed node of a stateful task, in a service that is rescheduled. Longer than a switch
 /// or a daemon needs to restart, shorter than a machine needs to reboot.
 pub const TIMEOUT_WITH_DATA: Duration = Duration::from_secs(30);
-
-/// Default grace period for the failed node of a task with files in a volume of its image. It outlasts a reboot.
-pub const TIMEOUT_WITH_IMAGE_DATA: Duration = Duration::from_secs(120);
 
 /// A service's policy for tasks whose node failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -74,15 +71,13 @@ impl OnNodeLoss {
 
     /// Returns the time to wait for a task's node; `None` means without limit.
     pub fn timeout(self, class: DataClass) -> Option<Duration> {
-        let default = class.on(Event::NodeLoss);
         match self {
             Self::Reschedule(Some(timeout)) => Some(timeout),
             Self::Wait | Self::Promote(_) => None,
-            Self::Reschedule(None) | Self::WaitForData if default == Outcome::Move => {
+            Self::Reschedule(None) | Self::WaitForData if class.moves_on(Event::NodeLoss) => {
                 Some(Duration::ZERO)
             }
             Self::Reschedule(None) => Some(TIMEOUT_WITH_DATA),
-            Self::WaitForData if default == Outcome::Wait => Some(TIMEOUT_WITH_IMAGE_DATA),
             Self::WaitForData => None,
         }
     }

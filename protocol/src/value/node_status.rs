@@ -11,6 +11,7 @@ use crate::network::overlay_path::Obstacles;
 use crate::network::subnet::Subnet;
 use crate::peer::lease::SetVersion;
 use crate::spec::GenericResources;
+use crate::spec::image_volumes::keeper;
 use crate::time::WallTime;
 use crate::volume::{REPORTS_MAX, VolumeChecks, VolumeReports};
 
@@ -83,6 +84,9 @@ pub struct NodeStatus {
     pub is_supervised: bool,
     /// The names of the node's CDI devices. Empty below [`crate::Level::CDI_DEVICES`].
     pub devices: BTreeSet<String>,
+    /// Those of `volumes` that hold nothing but the files that a client has sent, as it has sent them. Empty below
+    /// [`crate::Level::UNWRITTEN_VOLUMES`].
+    pub unwritten_volumes: BTreeSet<String>,
 }
 
 /// An ingress node's verdict on a new task. Of two that differ, the greater wins.
@@ -173,6 +177,12 @@ impl NodeStatus {
         self.standby.len() < REPORTS_MAX || self.standby.contains_key(volume)
     }
 
+    /// Returns true if a volume of this node is known to hold nothing that a task has written.
+    pub fn is_unwritten(&self, volume: &str) -> bool {
+        let is_empty = keeper(volume).is_some() && !self.nonempty_image_volumes.contains(volume);
+        is_empty || self.unwritten_volumes.contains(volume)
+    }
+
     /// Returns the memory that tasks may reserve and use together.
     pub fn allocatable_memory_bytes(&self) -> u64 {
         self.memory_bytes.saturating_sub(self.reserved_memory_bytes)
@@ -181,6 +191,7 @@ impl NodeStatus {
     /// Returns the number of trailing fields that are zero. Each encodes to one byte.
     pub(super) fn trailing_zero_fields(&self) -> usize {
         let unset = [
+            self.unwritten_volumes.is_empty(),
             self.devices.is_empty(),
             !self.is_supervised,
             self.reserved_memory_bytes == 0,

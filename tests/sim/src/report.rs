@@ -56,7 +56,6 @@ pub enum Invariant {
 
     // Data.
     FailoverIsReported,
-    AbandonedImageVolumeIsReported,
     /// After a successful restore, no process starts on the data that it has replaced.
     RestoreIsKept,
     NoStartOnEmptyVolume,

@@ -3,15 +3,13 @@
 use std::fs;
 
 use shoal_protocol::spec::data_class::{DataClass, Event, Outcome};
-use shoal_protocol::spec::node_loss::TIMEOUT_WITH_IMAGE_DATA;
 use shoal_tests::lab::repository;
 
 /// The columns and the rows, each with words of its heading.
-const COLUMNS: [(DataClass, &str); 5] = [
+const COLUMNS: [(DataClass, &str); 4] = [
     (DataClass::Stateless, "stateless"),
-    (DataClass::EmptyImageVolume, "empty"),
+    (DataClass::Portable, "portable"),
     (DataClass::Shared, "shared"),
-    (DataClass::ImageVolume, "with files"),
     (DataClass::Local, "local"),
 ];
 const ROWS: [(Event, &str); 7] = [
@@ -27,7 +25,6 @@ const ROWS: [(Event, &str); 7] = [
 fn describe(outcome: Outcome) -> String {
     match outcome {
         Outcome::Move => "moves".to_owned(),
-        Outcome::Wait => format!("moves after {} s", TIMEOUT_WITH_IMAGE_DATA.as_secs()),
         Outcome::Stay => "stays".to_owned(),
         Outcome::Overlap => "overlaps".to_owned(),
         Outcome::StopFirst => "stops first".to_owned(),

@@ -12,7 +12,7 @@ use super::{
 use crate::error::Fault;
 use crate::legacy::{Effect, Legacy};
 use crate::model::{self, Service};
-use crate::stack::{ExplicitSettings, IMAGE_LABEL, ReplicaVolumes, StackService};
+use crate::stack::{ExplicitSettings, IMAGE_LABEL, StackService};
 
 /// Converts a service and validates it as the daemon does.
 pub(super) fn convert(
@@ -42,7 +42,6 @@ pub(super) fn convert(
         needs: depends_on::needs(context, service),
         is_one_shot: context.one_shots.contains(key),
         has_host_network: networks::node_network(service) == Some("host"),
-        replica_volumes: replica_volumes(context, service),
         explicit: explicit_settings(service),
         build: build::convert(context, service).map_err(|fault| fault.within("build"))?,
         binds: mounts::binds(service),
@@ -61,18 +60,6 @@ fn explicit_settings(service: &Service) -> ExplicitSettings {
             .chain(rollback)
             .any(|config| config.parallelism.is_some() || config.delay.nanos > 0),
         rollback_order: rollback.is_some_and(|config| config.order.is_some()),
-    }
-}
-
-/// Depends only on the service's own keys and the file's version, so editing another service cannot change the result.
-fn replica_volumes(context: &Context<'_>, service: &Service) -> ReplicaVolumes {
-    let looks_like_swarm = context.project.version.starts_with('3') || service.deploy.is_some();
-    if service.deploy().placement.is_some() {
-        ReplicaVolumes::PerNode
-    } else if looks_like_swarm && service.restart.is_empty() {
-        ReplicaVolumes::AsDeployed
-    } else {
-        ReplicaVolumes::Shared
     }
 }
 

@@ -9,7 +9,7 @@ use shoal_protocol::spec::{
 };
 
 use crate::client::Client;
-use crate::commands::service::{WaitArgs, check_schedule, warn_of_split_volumes};
+use crate::commands::service::{WaitArgs, check_replicas, check_schedule};
 use crate::commands::volume::estimate_pause;
 use crate::error::CliError;
 use crate::flags::container::NewSettingArgs;
@@ -115,6 +115,7 @@ pub(crate) async fn run(client: &Client, args: CreateArgs) -> Result<(), CliErro
 
     let mut spec = build(args)?;
     check_schedule(client, &spec, None).await?;
+    check_replicas(client, &spec, None).await?;
     let template = &mut spec.task_template;
     networks::change(&mut template.networks, &[], attachments)?;
     secrets::change_secrets(&mut template.container_spec, &[], secrets);
@@ -131,7 +132,6 @@ pub(crate) async fn run(client: &Client, args: CreateArgs) -> Result<(), CliErro
     let mut warnings = Vec::from_iter(unpinned.as_ref().and_then(registry::Unpinned::warning));
     warnings.extend(created.warnings);
     warn(&warnings);
-    warn_of_split_volumes(&spec, None);
     estimate_pause(client, &spec, None).await;
     print(&format!("{}\n", created.id))?;
 

@@ -5,7 +5,7 @@ use std::str::FromStr;
 use shoal_protocol::docker_api::Updated;
 
 use crate::client::{Client, escape};
-use crate::commands::service::{WaitArgs, warn_of_split_volumes};
+use crate::commands::service::{WaitArgs, check_replicas};
 use crate::error::CliError;
 use crate::output::{print, warn};
 use crate::progress::{self, Intent};
@@ -82,6 +82,7 @@ async fn scale_one(client: &Client, scale: &Scale) -> Result<(String, Intent, St
             "scale can only be used with replicated or replicated-job mode".to_owned(),
         ));
     }
+    check_replicas(client, &service.spec, Some(&old)).await?;
 
     let path = format!(
         "/services/{}/update?version={}&resolveImage=false",
@@ -91,7 +92,6 @@ async fn scale_one(client: &Client, scale: &Scale) -> Result<(String, Intent, St
     let updated: Updated = client.post(&path, &service.spec).await?;
 
     warn(&updated.warnings.unwrap_or_default());
-    warn_of_split_volumes(&service.spec, Some(&old));
     Ok((service.id, intent, name))
 }
 

@@ -6,7 +6,7 @@ use shoal_protocol::spec::{PortConfig, ServiceSpec};
 use shoal_protocol::text::words::{self, Dialect};
 
 use crate::client::{Client, escape};
-use crate::commands::service::{WaitArgs, check_schedule, warn_of_split_volumes};
+use crate::commands::service::{WaitArgs, check_replicas, check_schedule};
 use crate::commands::volume::estimate_pause;
 use crate::error::CliError;
 use crate::flags::container::ChangedSettingArgs;
@@ -128,6 +128,7 @@ pub(crate) async fn run(client: &Client, args: UpdateArgs) -> Result<(), CliErro
     change_references(client, &mut spec, &args).await?;
     change(&mut spec, &args)?;
     check_schedule(client, &spec, Some(&service.spec)).await?;
+    check_replicas(client, &spec, Some(&service.spec)).await?;
 
     let has_other_flags = spec != service.spec
         || args.spec != SpecArgs::default()
@@ -149,7 +150,6 @@ pub(crate) async fn run(client: &Client, args: UpdateArgs) -> Result<(), CliErro
         None => None,
     };
 
-    warn_of_split_volumes(&spec, Some(&service.spec));
     estimate_pause(client, &spec, Some(&service.spec)).await;
 
     let resolves = args.image.is_some() && !args.registry.no_resolve_image;

@@ -5,7 +5,7 @@
 
 use std::path::Path;
 
-use shoal_compose::{NAMESPACE_LABEL, Stack};
+use shoal_compose::{NAMESPACE_LABEL, Stack, StackService};
 use shoal_protocol::spec::image_volumes::{IMAGE_VOLUMES, KEEP, name_for_target};
 use shoal_protocol::spec::mount::clean_path;
 use shoal_protocol::spec::standby::STANDBY;
@@ -15,39 +15,36 @@ use super::cluster::Cluster;
 use super::remarks::Remarks;
 use super::renames::{self, is_anonymous};
 
-/// Names of directories with dependencies or build results. A volume there only keeps a bind mount from hiding the
-/// image's files, and would hide those of the next image if it were kept.
-const IMAGE_DIRECTORIES: [&str; 12] = [
-    ".angular",
-    ".next",
-    ".nuxt",
-    ".svelte-kit",
-    ".venv",
-    "__pycache__",
-    "_build",
-    "bower_components",
-    "dist",
-    "node_modules",
-    "vendor",
-    "venv",
-];
-/// Directories whose files are not expected to persist.
-const SCRATCH_DIRECTORIES: [&str; 4] = ["/run", "/tmp", "/var/run", "/var/tmp"];
 /// The suffix of the name if each replica has a volume. The first replica keeps the name of a single one.
 const SLOT_SUFFIX: &str = r#"{{if ne .Task.Slot "1"}}-{{.Task.Slot}}{{end}}"#;
 
-/// Names the anonymous volumes that may hold data. Warns about each of those that cannot be kept.
-pub(super) fn name(stack: &mut Stack, cluster: &Cluster) -> Remarks {
+/// An anonymous volume for which neither keeping nor discarding is safe without the user's word.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "{service}: the anonymous volume {target} {cause}; add 'deploy: {{labels: {{{IMAGE_VOLUMES}: discard}}}}' if each task \
+     should start with the image's files there, or mount a named volume to keep what tasks write"
+)]
+pub(super) struct Undecided {
+    service: String,
+    target: String,
+    cause: &'static str,
+}
+
+/// Names the anonymous volumes that may hold data.
+pub(super) fn name(stack: &mut Stack, cluster: &Cluster) -> Result<Remarks, Undecided> {
     let mut remarks = Remarks::default();
-    for spec in stack.services.iter_mut().map(|service| &mut service.spec) {
+    for service in &mut stack.services {
+        let spec = &service.spec;
         let running = cluster.spec(&spec.name);
         let owner = renames::owner(spec, cluster).name;
 
         let mut mounts = spec.task_template.container_spec.mounts.clone();
         for mount in mounts.iter_mut().filter(|mount| is_anonymous(mount)) {
-            match decide(spec, &owner, mount, running) {
+            match decide(service, &owner, mount, running) {
                 Fate::Named(name) => {
-                    let mut deployed = running.iter().flat_map(|old| &old.task_template.container_spec.mounts);
+                    let mut deployed = running
+                        .iter()
+                        .flat_map(|old| &old.task_template.container_spec.mounts);
                     if deployed.all(|old| old.source != name) {
                         remarks.notes.push(format!(
                             "{} keeps {} in a volume, also after 'stack rm'",
@@ -60,18 +57,17 @@ pub(super) fn name(stack: &mut Stack, cluster: &Cluster) -> Remarks {
                     labels.insert(NAMESPACE_LABEL.to_owned(), stack.name.clone());
                 }
                 Fate::Disposable => {}
-                Fate::DisposableByName => remarks.notes.push(format!(
-                    "each task of {} starts with a new {}, as its name suggests that it holds no data; to keep it, \
-                     mount a named volume",
-                    spec.name, mount.target
-                )),
-                Fate::Lost(cause) => remarks.warnings.push(format!(
-                    "{}: each new task starts with an empty {}, as {cause}; to keep its data, copy it into a named \
-                     volume and mount that",
-                    spec.name, mount.target
-                )),
+                Fate::Undecided(cause) => {
+                    return Err(Undecided {
+                        service: spec.name.clone(),
+                        target: mount.target.clone(),
+                        cause,
+                    });
+                }
             }
         }
+
+        let spec = &mut service.spec;
         spec.task_template.container_spec.mounts = mounts;
 
         if keeps_image_volumes(spec, running) {
@@ -79,7 +75,7 @@ pub(super) fn name(stack: &mut Stack, cluster: &Cluster) -> Remarks {
             label.or_insert_with(|| KEEP.to_owned());
         }
     }
-    remarks
+    Ok(remarks)
 }
 
 /// Returns true if a service keeps the volumes of its image unless its file says otherwise. A deployed service keeps
@@ -100,14 +96,18 @@ enum Fate {
     Named(String),
     /// It holds no data, so each task gets a new one, and the service is not tied to a node.
     Disposable,
-    /// The same, but this is only guessed from its target, and it is not deployed yet.
-    DisposableByName,
-    /// Each task gets a new one for this reason, although it may hold data.
-    Lost(&'static str),
+    /// The file has to say which of the two, for this reason.
+    Undecided(&'static str),
 }
 
 /// Decides whether an anonymous volume gets a name, and which. `running` is the deployed spec of the service, if any.
-fn decide(spec: &ServiceSpec, owner: &str, mount: &Mount, running: Option<&ServiceSpec>) -> Fate {
+fn decide(
+    service: &StackService,
+    owner: &str,
+    mount: &Mount,
+    running: Option<&ServiceSpec>,
+) -> Fate {
+    let spec = &service.spec;
     let target = clean_path(&mount.target);
     let deployed = running
         .iter()
@@ -131,29 +131,34 @@ fn decide(spec: &ServiceSpec, owner: &str, mount: &Mount, running: Option<&Servi
         if mount.read_only || spec.mode.is_job() {
             return Fate::Disposable;
         }
-        if holds_no_data(&target) {
-            // The user is told of this guess only by the deployment that introduces it.
-            return match deployed {
-                Some(old) if is_anonymous(old) => Fate::Disposable,
-                Some(_) | None => Fate::DisposableByName,
-            };
-        }
-        // Naming the volume now would itself replace the running task with one whose volume is empty.
-        if deployed.is_some_and(is_anonymous) {
-            return Fate::Lost("it was deployed with a volume for each task");
-        }
-        if has_replicas && spec.labels.contains_key(STANDBY) {
-            return Fate::Lost("a standby cannot copy a volume for each replica");
+
+        let choice = spec.labels.get(IMAGE_VOLUMES);
+        let cannot_be_copied = has_replicas && spec.labels.contains_key(STANDBY);
+        let doubt = if cannot_be_copied {
+            Some("is one for each replica, which a standby cannot copy")
+        } else if deployed.is_some_and(is_anonymous) {
+            Some("is deployed to end with each task")
+        } else {
+            may_hold_code(service, &target)
+                .then_some("would hide the files of each later image if it were kept")
+        };
+        match (doubt, choice) {
+            (Some(_), Some(choice)) if choice != KEEP => return Fate::Disposable,
+            (Some(cause), _) if choice.is_none() || cannot_be_copied => {
+                return Fate::Undecided(cause);
+            }
+            (Some(_) | None, _) => {}
         }
     }
 
     Fate::Named(if has_replicas { per_replica } else { single })
 }
 
-fn holds_no_data(target: &str) -> bool {
-    let path = Path::new(target);
-    SCRATCH_DIRECTORIES.contains(&target)
-        || IMAGE_DIRECTORIES.iter().any(|name| path.ends_with(name))
+/// Returns true if the files that the image has at a target may be the project's own, such as its dependencies: the
+/// project builds the image, or the volume uncovers them within a mount of its files.
+fn may_hold_code(service: &StackService, target: &str) -> bool {
+    let mut binds = service.binds.iter();
+    service.build.is_some() || binds.any(|bind| Path::new(target).starts_with(&bind.target))
 }
 
 #[cfg(test)]
@@ -201,38 +206,48 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_stays_with_its_task_if_it_has_no_data_or_with_a_warning() {
+    fn a_volume_is_kept_whatever_its_name_unless_the_file_has_to_choose() {
+        let discard = "labels: [shoal.image-volumes=discard]";
+        let nested = "volumes: ['./src:/app:ro', /app/node_modules]";
         for (keys, want) in [
-            ("volumes: [/app/node_modules, /tmp]", ""),
-            ("volumes: [{type: volume, target: /d, read_only: true}]", ""),
-            ("volumes: [/work], deploy: {mode: replicated-job}", ""),
+            ("volumes: [/app/node_modules, /tmp]".to_owned(), Ok(2)),
+            (format!("volumes: [/data], {discard}"), Ok(1)),
             (
-                "volumes: [/d], scale: 2, labels: [shoal.standby=1m]",
-                "starts with an empty /d, as a standby cannot copy",
+                "volumes: [{type: volume, target: /d, read_only: true}]".to_owned(),
+                Ok(0),
+            ),
+            (
+                "volumes: [/work], deploy: {mode: replicated-job}".to_owned(),
+                Ok(0),
+            ),
+            (
+                nested.to_owned(),
+                Err("would hide the files of each later image"),
+            ),
+            (
+                "volumes: [/data], build: .".to_owned(),
+                Err("would hide the files"),
+            ),
+            (format!("{nested}, {discard}"), Ok(0)),
+            (
+                format!("{nested}, labels: [shoal.image-volumes=keep]"),
+                Ok(1),
+            ),
+            (
+                "volumes: [/d], scale: 2, labels: [shoal.standby=1m]".to_owned(),
+                Err("a standby cannot copy"),
             ),
         ] {
-            let mut fixture = Fixture::new();
-            let plan = fixture.plan(&file(keys)).unwrap();
-            let warnings = plan.warnings.concat();
-            assert!(
-                warnings.contains(want) && warnings.is_empty() == want.is_empty(),
-                "{keys}: {warnings}"
-            );
-            fixture.apply(&plan);
-            assert_eq!(volumes(&fixture, 1), [""; 0], "{keys}");
+            let mut fixture = Fixture::upgraded();
+            match (fixture.plan(&file(&keys)), want) {
+                (Ok(plan), Ok(count)) => {
+                    fixture.apply(&plan);
+                    assert_eq!(volumes(&fixture, 1).len(), count, "{keys}");
+                }
+                (Err(refusal), Err(text)) => assert!(refusal.contains(text), "{keys}: {refusal}"),
+                (got, want) => panic!("{keys}: {got:?} instead of {want:?}"),
+            }
         }
-    }
-
-    #[test]
-    fn a_guess_by_name_is_told_once() {
-        let mut fixture = Fixture::new();
-        let file = file("volumes: [/app/node_modules]");
-        let lines = fixture.deploy(&file).concat();
-        assert!(
-            lines.contains("/app/node_modules, as its name suggests"),
-            "{lines}"
-        );
-        assert_eq!(fixture.deploy(&file), [""; 0]);
     }
 
     #[test]
@@ -271,8 +286,13 @@ mod tests {
         let deployed = &mut fixture.cluster.services.get_mut("s_db").unwrap().spec;
         let mount = &mut deployed.task_template.container_spec.mounts[0];
         (mount.source, mount.volume_options) = (String::new(), None);
-        let plan = fixture.plan(&file).unwrap();
-        assert_eq!(plan.describe(false), [""; 0]);
-        assert!(plan.warnings.concat().contains("an empty /data"));
+        let refusal = fixture.plan(&file).unwrap_err();
+        assert!(
+            refusal.contains("shoal.image-volumes: discard"),
+            "{refusal}"
+        );
+
+        fixture.deploy(&file.replace("i,", "i, deploy: {labels: {shoal.image-volumes: discard}},"));
+        assert_eq!(volumes(&fixture, 1), [""; 0]);
     }
 }

@@ -232,13 +232,19 @@ enum Made {
     Driven(Outcome, Result<(), CliError>),
 }
 
-/// Warns about volumes that services have lost or gained without the plan announcing it.
-async fn warn_of_volumes(client: &Client, plan: &Plan, before: &Cluster) {
-    if plan.is_reviewed
-        && let Ok(volumes) = volume::replace::known(client).await
-    {
-        warn(&migrate_data::unannounced(plan, before, &volumes));
+/// Fails if services have left data behind without the plan announcing it.
+async fn check_volumes(client: &Client, plan: &Plan, before: &Cluster) -> Result<(), CliError> {
+    let volumes = volume::replace::known(client).await.unwrap_or_default();
+    let unannounced = migrate_data::unannounced(plan, before, &volumes);
+    if !plan.is_reviewed || unannounced.is_empty() {
+        return Ok(());
     }
+
+    Err(CliError::Failed(format!(
+        "{}\nthe new version runs; to return to that data, run: shoal stack rollback {}",
+        unannounced.join("\n"),
+        plan.stack
+    )))
 }
 
 /// Says which request has failed. An outage remains one.

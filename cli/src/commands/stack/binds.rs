@@ -1,8 +1,9 @@
 //! Translates the bind mounts of a Compose file, which assume one machine, into objects of the cluster.
 //!
-//! Settings become secrets, since any file may hold a password or a key: one for each file, or the parts of an archive
-//! if they are large or writable. Data becomes a volume, or a directory on one node. Paths that exist on the nodes stay
-//! bind mounts. Only [`read_sources`], [`local`] and [`archive`] do I/O.
+//! Read-only files become secrets, since any of them may hold a password or a key: one for each file, or the parts of an
+//! archive if they are large. A writable source becomes a volume into which its archive is merged, or a directory on one
+//! node. Paths that exist on the nodes stay bind mounts. Only [`read_sources`], [`local`], [`archive`] and [`conflicts`]
+//! do I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -15,29 +16,33 @@ use shoal_protocol::docker_api::{FileBody, NodeChoice, NodeRequest};
 use shoal_protocol::object::{TEMPLATE_DRIVER, Templating};
 use shoal_protocol::spec::mount::{MountKind, TmpfsOptions, VolumeOptions, clean_path};
 use shoal_protocol::spec::{
-    FileTarget, Mount, SecretReference, ServiceSpec, node_loss, sent_files, volume_sharing,
+    FileTarget, Mount, SecretReference, ServiceSpec, node_loss, sent_files,
 };
 
 use super::cluster::Cluster;
 use super::remarks::Remarks;
 
 mod archive;
+pub(super) mod conflicts;
 mod engine_files;
 mod explain;
 mod host_network;
-pub(super) mod local;
+mod local;
 mod owners;
 mod placement;
+mod sharing;
 mod source;
 mod storage;
 #[cfg(test)]
 mod tests;
 
-use local::{Entry, EntryKind, join};
+use conflicts::Merge;
+use local::{EntryKind, join};
 use placement::PlacementError;
-use source::{Content, Source, Sources, mount_points, nested, object_name};
+use sharing::SharingError;
+use source::{Source, Sources, nested, object_name};
 pub(super) use storage::SOURCE_LABEL;
-use storage::{Edits, MountError, Storage, Volume, creates_source, running_mount};
+use storage::{MountError, Storage, creates_source, running_mount};
 
 /// Directories of the operating system. A file that mounts one means the node's, so the client's is never sent.
 const SYSTEM_DIRECTORIES: [&str; 5] = ["/boot", "/etc", "/lib", "/usr", "/var"];
@@ -48,7 +53,11 @@ const EMPTY_TEMPLATE: &[u8] = br#"{{""}}"#;
 #[derive(Debug, thiserror::Error)]
 pub(super) enum BindError {
     #[error("failed to mount {key}: {cause}")]
-    Mount { key: String, cause: MountError },
+    Mount { key: String, cause: Box<MountError> },
+    #[error("{}", .0.join("\n"))]
+    EngineFiles(Vec<String>),
+    #[error(transparent)]
+    Sharing(#[from] SharingError),
     #[error(transparent)]
     Placement(#[from] PlacementError),
 }
@@ -58,6 +67,10 @@ pub(super) enum BindError {
 pub(super) struct Translation {
     pub(super) created: Vec<NewStorage>,
     pub(super) remarks: Remarks,
+    /// The existing volumes whose sent files the deployment may change.
+    pub(super) merges: Vec<Merge>,
+    /// Names of the services whose replicas share their volumes, although no label in the file says so.
+    pub(super) implied_sharing: BTreeSet<String>,
     /// The services that still need a node.
     groups: Vec<placement::Group>,
     /// Names of the services that share the host's network.
@@ -86,9 +99,8 @@ impl Translation {
         }
 
         for new in &mut self.created {
-            let name = new.volume.as_ref().unwrap_or(&new.source);
             for node in &cluster.nodes {
-                if placed.contains(&(name.clone(), node.id.clone())) {
+                if placed.contains(&(new.source.clone(), node.id.clone())) {
                     new.nodes
                         .insert(node.id.clone(), node.description.hostname.clone());
                 }
@@ -108,10 +120,8 @@ pub(super) struct NewStorage {
     pub(super) source: String,
     /// `None` for a host directory.
     pub(super) volume: Option<String>,
-    /// The hostnames of its nodes by ID; empty if the scheduler chooses.
+    /// The hostnames of its nodes by ID; empty for a volume, which its first task creates.
     pub(super) nodes: BTreeMap<String, String>,
-    /// The initial content of a volume. If there is none, the first task creates the storage.
-    pub(super) entries: Vec<Entry>,
     /// True if the node of each task merges the client's files into the volume.
     pub(super) is_merged: bool,
 }
@@ -141,8 +151,7 @@ pub(super) fn read_sources(stack: &Stack, cluster: &Cluster) -> Sources {
     }
 
     for path in &paths {
-        // An empty archive removes the files that were sent before.
-        if !sources[path].has_files_to_send() && sources[path].content() != Content::Empty {
+        if sources[path].local.is_err() {
             continue;
         }
         let packed = archive::pack(&sources[path], &sources).map_err(|error| error.to_string());
@@ -196,8 +205,11 @@ pub(super) fn translate(
     sources: &Sources,
     cluster: &Cluster,
 ) -> Result<Translation, BindError> {
-    share_named_volumes(stack, cluster);
-    let (chosen, warnings) = storage::choose(stack, sources, cluster)?;
+    let unusable = engine_files::unusable(stack, cluster);
+    if !unusable.is_empty() {
+        return Err(BindError::EngineFiles(Vec::from_iter(unusable)));
+    }
+    let chosen = storage::choose(stack, sources, cluster)?;
 
     let mut rewriter = Rewriter {
         stack: &stack.name,
@@ -210,22 +222,14 @@ pub(super) fn translate(
         rewriter.rewrite(&mut service.spec);
     }
     stack.secrets.extend(rewriter.secrets.into_values());
+    let implied_sharing = sharing::label(stack, cluster)?;
 
-    let mut remarks = Remarks {
-        warnings,
-        ..Remarks::default()
-    };
-    remarks.extend(explain::explain(stack, sources, &chosen, cluster));
-    remarks
-        .warnings
-        .extend(engine_files::warnings(stack, cluster));
-
+    let mut remarks = explain::explain(stack, sources, &chosen, cluster);
     let created = new_storage(sources, &chosen);
-    // An empty volume is created by its first task, wherever that runs. Only a directory, or a volume that the client
-    // fills, needs a node in advance.
+    // A volume is created by its first task, wherever that runs. Only a directory needs a node in advance.
     let needs_node = created
         .iter()
-        .filter(|(_, new)| new.volume.is_none() || !new.entries.is_empty())
+        .filter(|(_, new)| new.volume.is_none())
         .map(|(name, _)| *name)
         .collect();
     let together = host_network::sharers(stack, cluster, &mut remarks);
@@ -234,6 +238,8 @@ pub(super) fn translate(
     Ok(Translation {
         created: created.into_values().collect(),
         remarks,
+        merges: conflicts::merges(sources, &chosen),
+        implied_sharing,
         groups,
         together,
     })
@@ -259,8 +265,7 @@ fn new_storage<'a>(
                     source: source.key.clone(),
                     volume: Some(volume.name.clone()),
                     nodes: BTreeMap::new(),
-                    entries: initial_content(source, volume, sources),
-                    is_merged: volume.edits == Edits::Merged,
+                    is_merged: volume.is_merged,
                 };
                 created.insert(&volume.name, new);
             }
@@ -272,24 +277,6 @@ fn new_storage<'a>(
         }
     }
     created
-}
-
-/// Returns what the client copies into a new volume.
-fn initial_content(source: &Source, volume: &Volume, sources: &Sources) -> Vec<Entry> {
-    if volume.edits == Edits::Merged {
-        return Vec::new();
-    }
-
-    let mut entries = source.entries().to_vec();
-    for entry in &mut entries {
-        entry.name = join(&volume.subpath, &entry.name);
-        // A secret is mounted over each of these files, so the volume only needs an empty mount point.
-        if volume.edits == Edits::Overlaid && entry.kind != EntryKind::Directory {
-            entry.kind = EntryKind::Loaded(Vec::new());
-        }
-    }
-    entries.extend(mount_points(sources, source));
-    entries
 }
 
 /// Replaces the bind mounts of specs with the storage that was chosen for their sources.
@@ -399,23 +386,17 @@ impl Rewriter<'_> {
                 self.add_archive(spec, source);
             }
             Storage::Volume(volume) => {
-                let labels = match volume.edits {
-                    Edits::Merged => self.archive_labels(source),
-                    Edits::Never | Edits::Overlaid => self.labels(source),
+                let labels = if volume.is_merged {
+                    self.archive_labels(source)
+                } else {
+                    self.labels(source)
                 };
-                mounts.push(volume_mount(
-                    mount.clone(),
-                    &volume.name,
-                    &volume.subpath,
-                    labels,
-                ));
-                stay_with_volumes(spec);
+                mounts.push(volume_mount(mount, &volume.name, &volume.subpath, labels));
 
-                match volume.edits {
-                    Edits::Never => {}
-                    Edits::Overlaid => self.add_secrets(spec, source, &mount.target, hidden),
-                    Edits::Merged => self.add_archive(spec, source),
+                if volume.is_merged {
+                    self.add_archive(spec, source);
                 }
+                wait_for_node(spec, volume.is_merged, self.cluster);
             }
         }
     }
@@ -613,43 +594,14 @@ fn empty_directory(target: String) -> Mount {
     }
 }
 
-/// Keeps replicas on the node of their named volumes. Replicas that already have a volume each keep their data.
-fn share_named_volumes(stack: &mut Stack, cluster: &Cluster) {
-    if cluster.level.is_some_and(|level| level < Level::DATA_RULES) {
-        return;
-    }
+/// Makes a service wait for the node of a project's directory whatever the cluster's policy is, unless the file has a
+/// policy. Sent files do not tie a service to a node until a task writes, so they only keep a wait that is deployed.
+fn wait_for_node(spec: &mut ServiceSpec, has_sent_files: bool, cluster: &Cluster) {
+    let running = cluster.spec(&spec.name);
+    let deployed = running.and_then(|running| running.labels.get(node_loss::ON_NODE_LOSS));
+    let waits = !has_sent_files || deployed.is_some_and(|policy| policy == node_loss::WAIT);
 
-    let is_one_node = cluster.nodes.len() == 1;
-    for service in &mut stack.services {
-        let running = cluster.spec(&service.spec.name);
-        if !service.shares_volumes(running, is_one_node) {
-            continue;
-        }
-
-        let spec = &mut service.spec;
-        let is_split = running
-            .is_some_and(|old| !old.shares_volumes() && old.common_mounts().next().is_some());
-        if (is_one_node || !is_split) && !spec.split_volumes().is_empty() {
-            spec.labels.insert(
-                volume_sharing::VOLUMES.to_owned(),
-                volume_sharing::SHARED.to_owned(),
-            );
-        }
-    }
-}
-
-/// Makes all replicas see the same files, and never start without them, unless the file says otherwise.
-fn stay_with_volumes(spec: &mut ServiceSpec) {
-    let Some(tasks) = spec.tasks_at_once() else {
-        return;
-    };
-
-    if tasks > 1 {
-        spec.labels
-            .entry(volume_sharing::VOLUMES.to_owned())
-            .or_insert_with(|| volume_sharing::SHARED.to_owned());
-    }
-    if !node_loss::has_policy(&spec.labels) {
+    if waits && spec.tasks_at_once().is_some() && !node_loss::has_policy(&spec.labels) {
         spec.labels.insert(
             node_loss::ON_NODE_LOSS.to_owned(),
             node_loss::WAIT.to_owned(),

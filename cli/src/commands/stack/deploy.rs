@@ -34,7 +34,7 @@ pub(crate) struct DeployArgs {
     #[arg(long)]
     build: bool,
     /// Migrate a service's data if the file changes its storage; false deploys without the data [default: ask on a
-    /// terminal, else false]
+    /// terminal, else refuse]
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     migrate_data: Option<bool>,
     /// Prune services that are no longer referenced
@@ -141,8 +141,6 @@ async fn deploy(
     };
     let (mut plan, cluster) = plan_with_consent(client, args, &stack, options, lock).await?;
     plan.commit = commit;
-    plan.warnings
-        .extend(migrate_data::offer(&plan, args.apply.dry_run));
 
     let executor = Executor {
         client,
@@ -168,16 +166,22 @@ async fn plan_with_consent(
     mut options: Options,
     lock: &Lock<'_>,
 ) -> Result<(Plan, Cluster), CliError> {
-    let may_ask = args.migrate_data.is_none() && !args.apply.dry_run;
     let mut answer: Option<(Question, bool)> = None;
     loop {
         let mut stack = stack.clone();
         let mut cluster = read_cluster(client, args, &mut stack, &options.selection, lock).await?;
         let mut plan = make_plan(client, stack.clone(), &options, &mut cluster).await?;
+        migrate_data::require_chosen_writers(&plan.question)?;
         if options.migrates {
             migrate_data::require_complete(&plan.question)?;
         }
-        if !may_ask || !migrate_data::can_ask(&plan.question) {
+        if args.migrate_data.is_some() || plan.question.changes.is_empty() {
+            return Ok((plan, cluster));
+        }
+        if !migrate_data::can_ask() {
+            return Err(migrate_data::unanswered(&plan.question));
+        }
+        if args.apply.dry_run {
             return Ok((plan, cluster));
         }
 
@@ -303,7 +307,8 @@ async fn draft_plan(
     cluster: &mut Cluster,
 ) -> Result<Plan, CliError> {
     let renames = renames::label(&mut stack, cluster, options.prunes || options.migrates);
-    let volume_remarks = anonymous_volumes::name(&mut stack, cluster);
+    let volume_remarks = anonymous_volumes::name(&mut stack, cluster)
+        .map_err(|error| CliError::Failed(error.to_string()))?;
 
     let mut sources = binds::read_sources(&stack, cluster);
     for source in sources
@@ -334,5 +339,13 @@ async fn draft_plan(
     binds.remarks.extend(volume_remarks);
     unchanged_files::find(client, &stack, cluster).await?;
 
-    Ok(deployment::plan(stack, binds, &renames, options, cluster)?)
+    let merges = std::mem::take(&mut binds.merges);
+    let mut plan = deployment::plan(stack, binds, &renames, options, cluster)?;
+
+    let specs = Vec::from_iter(plan.services.iter().map(|step| &step.spec));
+    let planned = (plan.stack.as_str(), specs.as_slice());
+    for conflict in binds::conflicts::find(client, &merges, &sources, planned, cluster).await {
+        plan.ask_without_copy(conflict);
+    }
+    Ok(plan)
 }

@@ -15,9 +15,33 @@ use crate::error::CliError;
 use crate::output::warn;
 use crate::prompt;
 
-/// Returns true if there is a question, and a user at a terminal.
-pub(super) fn can_ask(question: &Question) -> bool {
-    !question.changes.is_empty() && stdin().is_terminal() && stderr().is_terminal()
+/// Returns true if a user is at a terminal.
+pub(super) fn can_ask() -> bool {
+    stdin().is_terminal() && stderr().is_terminal()
+}
+
+/// Returns the refusal of a plan whose question nobody can answer.
+pub(super) fn unanswered(question: &Question) -> CliError {
+    let remedy = if question.migratable.is_empty() {
+        "pass --migrate-data=false to deploy anyway".to_owned()
+    } else {
+        format!(
+            "pass --migrate-data to migrate the data of {}, or --migrate-data=false to deploy without it",
+            names(question)
+        )
+    };
+    CliError::Failed(format!(
+        "{}\nnothing has changed, as there is no terminal to ask on; {remedy}",
+        question.changes.join("\n")
+    ))
+}
+
+/// Fails if a plan gives storage a writer that the file has not asked for.
+pub(super) fn require_chosen_writers(question: &Question) -> Result<(), CliError> {
+    if question.added_writers.is_empty() {
+        return Ok(());
+    }
+    Err(CliError::Failed(question.added_writers.join("\n")))
 }
 
 /// Returns true if the answer to one question holds for the other. Their wording may differ, as data grows.
@@ -63,26 +87,9 @@ pub(super) fn require_complete(question: &Question) -> Result<(), CliError> {
     }
     Err(CliError::Failed(format!(
         "{}\n--migrate-data copies only a whole volume or directory into an unused volume at the same path, so nothing \
-         has changed; deploy without it to leave this data behind",
+         has changed; pass --migrate-data=false to leave this data behind",
         question.uncopied.join("\n")
     )))
-}
-
-/// Returns the hint on how to migrate data, for a plan that could do so but does not.
-pub(super) fn offer(plan: &Plan, is_dry_run: bool) -> Option<String> {
-    let names = names(&plan.question);
-    if names.is_empty() {
-        return None;
-    }
-
-    let first = if is_dry_run {
-        String::new()
-    } else {
-        format!("run 'shoal stack rollback {}', and ", plan.stack)
-    };
-    Some(format!(
-        "to migrate the data of {names}, {first}deploy with --migrate-data"
-    ))
 }
 
 fn names(question: &Question) -> String {
@@ -108,8 +115,8 @@ pub(super) async fn copy(client: &Client, copy: &DataCopy, quiet: bool) -> Resul
     Ok(())
 }
 
-/// Returns a warning for each volume that a service has lost or gained without the plan announcing it. The plan cannot
-/// know which volumes a new image declares.
+/// Describes each volume with data that a service has left without the plan announcing it. The plan cannot know which
+/// volumes a new image declares.
 pub(super) fn unannounced(plan: &Plan, before: &Cluster, after: &[KnownVolume]) -> Vec<String> {
     let announced = [plan.warnings.clone(), plan.describe(false)].concat();
     let mut warnings = Vec::new();
@@ -131,10 +138,11 @@ pub(super) fn unannounced(plan: &Plan, before: &Cluster, after: &[KnownVolume]) 
         }
 
         let mut mounted = before.volumes_mounted_by(service);
-        let old_volume =
-            mounted.find(|old| old.name != volume.name && !is_named_in(&announced, old));
+        let old_volume = mounted.find(|old| {
+            old.name != volume.name && !old.is_unwritten && !is_named_in(&announced, old)
+        });
         match (earlier, old_volume) {
-            (Some(_), _) if !volume.left_by.is_empty() => warnings.push(format!(
+            (Some(_), _) if !volume.left_by.is_empty() && !volume.is_unwritten => warnings.push(format!(
                 "{service} no longer mounts {place}, where its earlier data stays"
             )),
             (None, Some(old_volume)) if keeper(&volume.name).is_some() => warnings.push(format!(

@@ -2,6 +2,8 @@
 //!
 //! `--dry-run` prints the plan, and `apply` executes the same one.
 
+use std::collections::BTreeSet;
+
 use shoal_compose::Dependency;
 use shoal_protocol::Kind;
 use shoal_protocol::docker_api::{CopySource, DataCopy, File, FileBody};
@@ -9,7 +11,6 @@ use shoal_protocol::object::network::NetworkRequest;
 use shoal_protocol::spec::{ServiceSpec, sent_files};
 use shoal_release::{Change, Handover, OnFailure};
 
-use super::binds::local::EntryKind;
 use super::binds::{NewStorage, SOURCE_LABEL};
 use super::release::Release;
 
@@ -44,6 +45,8 @@ pub(super) struct Plan {
     /// True once the daemon has checked the plan, and its warnings are among those above.
     pub(super) is_reviewed: bool,
     pub(super) question: review::Question,
+    /// Names of the services whose replicas begin to share their volumes, although no label in the file says so.
+    pub(super) implied_sharing: BTreeSet<String>,
     /// Names of the services that are no longer in the file, but are not pruned.
     pub(super) departed: Vec<String>,
     /// The commit of the project's files; empty if there is none.
@@ -273,14 +276,10 @@ pub(super) fn describe_storage(new: &NewStorage) -> String {
         return format!("directory {}{nodes} (empty)", new.source);
     };
 
-    // Directories and empty files, such as mount points, do not count as content.
-    let empty = [EntryKind::Directory, EntryKind::Loaded(Vec::new())];
     let content = if new.is_merged {
         "with your files"
-    } else if new.entries.iter().all(|entry| empty.contains(&entry.kind)) {
-        "empty"
     } else {
-        "copied once"
+        "empty"
     };
-    format!("volume {volume}{nodes} for {} ({content})", new.source)
+    format!("volume {volume} for {} ({content})", new.source)
 }

@@ -96,7 +96,8 @@ impl Fixture {
             &self.cluster,
             self.options.prunes || self.options.migrates,
         );
-        let volume_remarks = anonymous_volumes::name(&mut stack, &self.cluster);
+        let volume_remarks = anonymous_volumes::name(&mut stack, &self.cluster)
+            .map_err(|error| error.to_string())?;
         let sources = binds::read_sources(&stack, &self.cluster);
         self.cluster.paths.clear();
         for path in binds::host_paths(&stack, &sources, &self.cluster) {

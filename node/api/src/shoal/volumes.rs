@@ -3,6 +3,7 @@
 use axum::Router;
 use axum::extract::DefaultBodyLimit;
 use axum::routing::{delete, get, post};
+use shoal_protocol::spec::sent_files::ARCHIVE_BYTES_MAX;
 
 use crate::Api;
 use crate::local::images;
@@ -14,6 +15,9 @@ mod move_plan;
 pub(crate) mod peer_routes;
 mod standby_routes;
 mod switchover;
+
+/// Upper bound on an archive of sent files. One that is packed in groups compresses less well.
+const CONFLICTS_BODY_BYTES_MAX: usize = 2 * ARCHIVE_BYTES_MAX;
 
 /// Returns the routes for volumes on any node, and `/shoal/images`, which accepts the same `?node=`.
 pub(super) fn routes(api: &Api) -> Router<Api> {
@@ -28,6 +32,10 @@ pub(super) fn routes(api: &Api) -> Router<Api> {
                 .layer(DefaultBodyLimit::disable()),
         )
         .route("/shoal/volumes/{name}/clone", post(cluster_routes::clone))
+        .route(
+            "/shoal/volumes/{name}/conflicts",
+            post(cluster_routes::conflicts).layer(DefaultBodyLimit::max(CONFLICTS_BODY_BYTES_MAX)),
+        )
         .route("/shoal/volumes/{name}/copy", post(cluster_routes::copy))
         .route(
             "/shoal/volumes/{name}/pause",

@@ -25,6 +25,9 @@ mod directory;
 mod merge;
 #[cfg(test)]
 mod tests;
+mod writes;
+
+pub use writes::{conflicts, is_unwritten};
 
 /// Name of the directory with the copies of all tasks, below the node's data directory.
 pub(super) const COPIES_DIRECTORY: &str = "task-copies";

@@ -9,6 +9,7 @@ use shoal_protocol::docker_api::{
     NodeChoice, NodeRequest, PlanRequest, PlanReview, PlannedService, Refusal,
 };
 use shoal_protocol::object::{DATA_BYTES_LIMIT, FileSpec, SEAL_BYTES};
+use shoal_protocol::spec::volume_sharing::VOLUMES;
 use shoal_protocol::spec::{Reservations, ServiceSpec};
 use shoal_protocol::write::{CredentialsChange, Write, WriteError};
 use shoal_protocol::{Key, Kind, NodeId, ObjectId, ServiceId};
@@ -22,7 +23,8 @@ use crate::task::plan;
 
 /// Returns the warnings about data for a single write of a service.
 pub fn data_warnings(store: &Store, after: Service<'_>) -> Vec<String> {
-    let (id, _) = after;
+    let (id, spec) = after;
+    let has_chosen = spec.labels.contains_key(VOLUMES);
     let before = store.service_spec(id).map(|spec| (id, spec));
 
     let mut warnings = Vec::new();
@@ -30,9 +32,8 @@ pub fn data_warnings(store: &Store, after: Service<'_>) -> Vec<String> {
         let changes = changes::compare(store, before, after);
         warnings.extend(changes.into_iter().map(|change| change.message));
     }
-    warnings.extend(changes::unshared_image_volumes(store, after));
     warnings.extend(writers::overridden_order(store, after));
-    warnings.extend(writers::added_writers(store, before, after));
+    warnings.extend(writers::added_writers(store, before, after, has_chosen));
     warnings
 }
 
@@ -226,7 +227,7 @@ impl Rehearsal<'_> {
         let spec = self.with_identifiers(spec.clone());
         // An interim write only prepares for a later one, whose spec is the one to review.
         if !planned.is_interim {
-            self.review_data((id, &spec), &planned.renamed_from);
+            self.review_data((id, &spec), planned);
             self.review.warnings.extend(self.find_misfit((id, &spec)));
         }
 
@@ -271,23 +272,24 @@ impl Rehearsal<'_> {
     }
 
     /// Compares a service's storage with the state before the deployment, and its writers with the state at this step.
-    fn review_data(&mut self, after: Service<'_>, renamed_from: &str) {
+    fn review_data(&mut self, after: Service<'_>, planned: &PlannedService) {
         let original = &self.scene.store;
-        let (id, _) = after;
-        let former = find_service(original, renamed_from).unwrap_or(id);
+        let (id, spec) = after;
+        let former = find_service(original, &planned.renamed_from).unwrap_or(id);
         let before = original.service_spec(former).map(|spec| (former, spec));
         if let Some(before) = before {
             let changes = changes::compare(original, before, after);
             self.review.storage_changes.extend(changes);
         }
+        let discarded = changes::discarded_image_volumes(original, after);
+        self.review.storage_changes.extend(discarded);
 
-        let added = writers::added_writers(&self.store, before, after);
+        let has_chosen = spec.labels.contains_key(VOLUMES) && !planned.implies_sharing;
+        let added = writers::added_writers(&self.store, before, after, has_chosen);
         self.review.added_writers.extend(added);
 
-        let warnings = &mut self.review.warnings;
-        warnings.extend(changes::discarded_image_volumes(original, after));
-        warnings.extend(changes::unshared_image_volumes(original, after));
-        warnings.extend(writers::overridden_order(&self.store, after));
+        let overridden = writers::overridden_order(&self.store, after);
+        self.review.warnings.extend(overridden);
     }
 
     /// Returns a warning if nodes satisfy the constraints of a service, but none could run a task even if it were idle.

@@ -10,6 +10,7 @@ use shoal_protocol::{Key, NodeId, Now, Time};
 use super::membership::nodes::Nodes;
 use crate::membership::view::Health;
 use crate::state::store::Store;
+use crate::storage::data::has_image_data;
 use crate::storage::volumes::plan::Plan;
 use crate::storage::volumes::{Facts, Liveness, fence, inherited_copies, records};
 
@@ -34,7 +35,7 @@ pub(crate) struct VolumeTracker {
 
 impl VolumeTracker {
     /// Marks the plan as stale if it depends on the record that has changed.
-    pub(crate) fn mark(&mut self, key: Key) {
+    pub(crate) fn mark(&mut self, key: Key, store: &Store) {
         let always_matters = matches!(
             key,
             Key::Service(_)
@@ -47,9 +48,12 @@ impl VolumeTracker {
         );
         let is_task = matches!(key, Key::TaskStatus(..));
         let is_node = matches!(key, Key::Node(_) | Key::NodeStatus(_));
+        let has_image_data = matches!(key, Key::NodeStatus(node) if has_image_data(store, node));
 
-        self.is_stale |=
-            always_matters || (is_task && self.depends_on_tasks()) || (is_node && self.is_in_use());
+        self.is_stale |= always_matters
+            || has_image_data
+            || (is_task && self.depends_on_tasks())
+            || (is_node && self.is_in_use());
     }
 
     /// Sets [`Plan::contested`].
@@ -58,11 +62,11 @@ impl VolumeTracker {
         self.contested = contested;
     }
 
-    /// Returns whether the plan depends on task reports: an image's volumes get a standby once a task reports them.
+    /// Returns whether the plan depends on task reports: only those say which volumes an image declares.
     fn depends_on_tasks(&self) -> bool {
         self.plan
             .as_ref()
-            .is_some_and(|plan| plan.copies_image_volumes)
+            .is_some_and(|plan| plan.has_image_volumes)
     }
 
     /// Returns whether the plan has any volumes. Without them, changes of nodes do not affect it.

@@ -267,14 +267,14 @@ impl<'a> Loss<'a> {
                 .and_then(|slot| slot.current().next())
                 .map(|task| task.node);
             let class = self.class_of(service.id, name, task).unwrap_or_default();
-            let has_data = !class.moves_on(Event::NodeLoss);
+            let has_data = !class.moves_on(Event::Drain);
 
             fates.push(match next {
                 // The planner has left the task on the lost node.
                 Some(Some(node)) if node == self.lost => self.wait(service, has_data, cluster),
                 Some(Some(node)) => Fate::Moves {
                     node,
-                    leaves_data: has_data || class == DataClass::EmptyImageVolume,
+                    leaves_data: has_data,
                     is_provisional: false,
                 },
                 // No task was placed. If the scheduler would find a node, the task is assumed to be held back for its

@@ -8,7 +8,7 @@
 //! | --- | --- |
 //! | [`usage`] | which services mount a volume, and which volumes are left over |
 //! | [`changes`] | which data a service would no longer see with another spec |
-//! | [`writers`] | whether a task and its successor may run concurrently, and when to warn of a second writer |
+//! | [`writers`] | whether a task and its successor may run concurrently, and which writes add a second writer |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -20,19 +20,16 @@ use shoal_protocol::spec::mount::clean_path;
 use shoal_protocol::spec::templates::{TaskContext, expand_source};
 use shoal_protocol::spec::{Mount, ServiceSpec};
 use shoal_protocol::value::UnnamedVolumes;
-use shoal_protocol::{NodeId, ServiceId};
+use shoal_protocol::{Level, NodeId, ServiceId, TaskState};
 
 use crate::state::store::Store;
 
-mod abandoned;
 pub mod changes;
 pub mod class;
 #[cfg(test)]
 mod tests;
 pub mod usage;
 pub mod writers;
-
-pub use abandoned::{abandoned_volumes, is_abandoned};
 
 /// The only slot that keeps the volumes of its image.
 pub const FIRST_SLOT: SlotName = SlotName::Replica(1);
@@ -185,6 +182,25 @@ pub(crate) fn holders<'a>(store: &'a Store, name: &'a str) -> impl Iterator<Item
     })
 }
 
+/// Returns true if a node has a volume, and reports that it holds nothing that a task has written.
+pub fn is_unwritten(store: &Store, node: NodeId, name: &str) -> bool {
+    let status = store
+        .node_status(node)
+        .filter(|_| store.level() >= Level::IMAGE_DATA);
+    status.is_some_and(|status| status.volumes.contains_key(name) && status.is_unwritten(name))
+}
+
+/// Returns true if a node has files in a volume that it keeps for an image.
+pub(crate) fn has_image_data(store: &Store, node: NodeId) -> bool {
+    let status = store.node_status(node);
+    status.is_some_and(|status| !status.nonempty_image_volumes.is_empty())
+}
+
+/// Returns true if any node has a volume of this name that may hold what a task has written.
+pub(crate) fn is_written(store: &Store, name: &str) -> bool {
+    holders(store, name).any(|node| !is_unwritten(store, node, name))
+}
+
 /// Locates a volume whose name is the same for all slots: by its record, else by the service's tasks, else by its name.
 fn in_volume(
     store: &Store,
@@ -210,6 +226,9 @@ fn in_volume(
             places.extend(holders.into_iter().map(|node| (node, FIRST_SLOT)));
         }
     }
+
+    // An image's volume counts even while it seems empty, as the report of its first file may be on its way.
+    places.retain(|node, _| is_of_image || !is_unwritten(store, *node, name));
 
     let mut stored = Vec::new();
     for (node, slot) in places {
@@ -264,8 +283,7 @@ fn slot_of_volume(
     })
 }
 
-/// Locates a host path. Returns nothing if the tasks found no directory on their nodes' disks (for example, for a
-/// configuration file), unless the service declares that it waits for shared storage.
+/// Locates a host path. Returns nothing until a task has run with it, as the path may be a mistake.
 fn in_host_path(store: &Store, service: Service<'_>, mount: &Mount) -> Vec<StoredData> {
     let (id, spec) = service;
     // Without tasks, no report tells whether the path holds data or on which node, so it is assumed to hold some.
@@ -273,8 +291,7 @@ fn in_host_path(store: &Store, service: Service<'_>, mount: &Mount) -> Vec<Store
         return Vec::from_iter(mount.data().map(StoredData::anywhere));
     }
 
-    let holds_data = writers::has_shared_storage(&spec.labels) || keeps_data(store, id);
-    if !holds_data {
+    if !keeps_data(store, id) && !has_run(store, id) {
         return Vec::new();
     }
 
@@ -300,6 +317,14 @@ fn keeps_data(store: &Store, service: ServiceId) -> bool {
             .filter_map(|task| store.report(task.node?, task.id));
         slot.home.is_some() || reports.any(|report| report.keeps_data)
     })
+}
+
+/// Returns true if a task of a service runs, or has run to its end.
+fn has_run(store: &Store, service: ServiceId) -> bool {
+    let tasks = store.slots(service).flat_map(|(_, slot)| &slot.tasks);
+    tasks
+        .filter_map(|task| store.report(task.node?, task.id))
+        .any(|report| matches!(report.state, TaskState::Running | TaskState::Complete))
 }
 
 /// Returns the data that a mount holds for one slot on one node, with its template expanded.

@@ -11,7 +11,6 @@ use shoal_protocol::spec::{ContainerSpec, volume_sharing};
 use shoal_protocol::value::TaskReport;
 
 use super::ServiceAnnotations;
-use crate::storage::data::writers::holds_data;
 
 /// Storage that a task writes to on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -66,10 +65,10 @@ impl Writer<'_> {
         }
 
         if is_same_service && self.status.slot == other.status.slot {
-            let exclusive = self.overlaps(other).into_iter().find(|written| {
-                holds_data(&written.mount, &own.labels, other.status.keeps_data)
-                    && !own.sharing.allows(written.is_per_slot)
-            });
+            let exclusive = self
+                .overlaps(other)
+                .into_iter()
+                .find(|written| !own.sharing.allows(written.is_per_slot));
             let storage = exclusive?.mount.storage;
             return Some(format!(
                 "the previous task writes to {storage} until it has stopped"

@@ -14,7 +14,6 @@ use shoal_control::core::Control;
 use shoal_control::scheduling::releases;
 use shoal_control::status::alerts::{LocalProblems, crash_loops, naming_node};
 use shoal_control::status::findings::{LOCAL, Problem};
-use shoal_control::storage::data::abandoned_volumes;
 use shoal_control::storage::volumes::health::recent_promotions;
 use shoal_protocol::status::UnderReplicatedService;
 use shoal_protocol::value::Alerts;
@@ -119,7 +118,6 @@ fn of_service(
 /// Returns the problems that a single snapshot of the cluster may miss.
 fn of_history(control: &Control, now: Now) -> Vec<Problem> {
     let mut problems: Vec<Problem> = crash_loops(control.store(), now.wall).collect();
-    problems.extend(abandoned_volumes(control.store()));
     problems.extend(recent_promotions(control.store(), now.wall));
     problems.extend(releases::recent_failures(control.store(), now.wall));
 

@@ -3,9 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
 
+use shoal_containers::driver::sent_files;
 use shoal_containers::driver::volumes::VolumeInfo;
-use shoal_control::storage::volumes::plan::{Inventory, Step};
+use shoal_control::storage::volumes::plan::{Inventory, Plan, Step};
 use shoal_control::task::lifecycle::ellipsize;
 use shoal_protocol::NodeId;
 use shoal_protocol::spec::image_volumes::keeper;
@@ -32,6 +34,8 @@ pub struct Reported {
     pub oversized: BTreeSet<String>,
     /// See [`shoal_protocol::value::NodeStatus::nonempty_image_volumes`].
     pub nonempty_image_volumes: BTreeSet<String>,
+    /// See [`shoal_protocol::value::NodeStatus::unwritten_volumes`].
+    pub unwritten_volumes: BTreeSet<String>,
 }
 
 impl Standby {
@@ -69,6 +73,7 @@ impl Standby {
     fn reader(&self) -> Reader {
         Reader {
             me: self.moves.me,
+            plan: self.moves.plan(),
             held_by_reader: self.findings.lock().held_by_reader.clone(),
         }
     }
@@ -76,6 +81,7 @@ impl Standby {
 
 struct Reader {
     me: NodeId,
+    plan: Option<Arc<Plan>>,
     held_by_reader: BTreeSet<String>,
 }
 
@@ -134,6 +140,9 @@ impl Reader {
                 inventory.nonempty_image_volumes.insert(name.to_owned());
             }
             promotion::complete(volume, directories.copy)?;
+            if self.is_sent(name) && sent_files::is_unwritten(volume) {
+                inventory.unwritten_volumes.insert(name.to_owned());
+            }
             inventory
                 .volumes
                 .insert(name.to_owned(), marker::read(volume)?.identity);
@@ -157,6 +166,13 @@ impl Reader {
             inventory.inherited.insert(name.to_owned());
         }
         Ok(())
+    }
+
+    /// Returns true if another node could make a volume again from the secrets of its services.
+    fn is_sent(&self, name: &str) -> bool {
+        self.plan
+            .as_ref()
+            .is_some_and(|plan| plan.sent.contains(name))
     }
 
     /// Returns a volume under the name by which it is mounted, with its copy; `None` unless it holds a complete copy.
@@ -230,6 +246,7 @@ impl Findings {
             .collect();
         Reported {
             nonempty_image_volumes: inventory.nonempty_image_volumes.clone(),
+            unwritten_volumes: inventory.unwritten_volumes.clone(),
             checks,
             reports: reports.into_iter().collect(),
             oversized: self

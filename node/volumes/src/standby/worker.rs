@@ -7,6 +7,7 @@ use shoal_containers::clock::wall_now;
 use shoal_control::limits::backoff;
 use shoal_control::storage::volumes::plan::{Inventory, Plan, Step};
 use shoal_control::task::lifecycle::ellipsize;
+use shoal_protocol::spec::image_volumes::keeper;
 use shoal_protocol::volume::ERROR_BYTES_MAX;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -15,6 +16,10 @@ use tokio_util::sync::CancellationToken;
 use super::{Reported, Standby};
 use crate::error::VolumeError;
 use crate::moves::REFRESH_INTERVAL;
+
+/// Time between two inventories while a volume holds no data. Until its first write is reported, its service may move
+/// without it.
+const FIRST_WRITE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Backoff for a step that is still due after it has run. It doubles up to [`REFRESH_INTERVAL`].
 const RETRY_MIN: Duration = Duration::from_millis(100);
@@ -68,6 +73,10 @@ impl Standby {
             match (self.moves.plan(), self.inventory().await) {
                 (plan, Ok(inventory)) => {
                     has_warned = false;
+                    if awaits_first_write(&inventory) {
+                        wake = Instant::now() + FIRST_WRITE_INTERVAL;
+                    }
+
                     let steps = self.plan_and_report(plan.as_deref(), &inventory, &reports);
                     if let Some(due) = self.start_jobs(steps, &mut jobs, ended) {
                         wake = wake.min(due);
@@ -220,4 +229,11 @@ impl Standby {
         }
         self.moves.refresh();
     }
+}
+
+/// Returns true if a write to one of the volumes would tie a service to this node.
+fn awaits_first_write(inventory: &Inventory) -> bool {
+    let is_empty_image_volume =
+        |name: &String| keeper(name).is_some() && !inventory.nonempty_image_volumes.contains(name);
+    !inventory.unwritten_volumes.is_empty() || inventory.volumes.keys().any(is_empty_image_volume)
 }

@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use shoal_control::core::volumes::with_facts;
-use shoal_control::storage::data::abandoned_volumes;
 use shoal_control::storage::volumes::health;
 use shoal_control::storage::volumes::promotion::{self, Request};
 use shoal_protocol::Time;
@@ -203,8 +202,7 @@ impl Databases {
             return;
         };
         let store = sim.hosts[holder].store();
-        let events =
-            health::recent_promotions(store, sim.now().wall).chain(abandoned_volumes(store));
+        let events = health::recent_promotions(store, sim.now().wall);
         let firing: BTreeSet<String> = events.map(|event| event.key).collect();
 
         for key in firing.difference(&self.alerts) {
@@ -226,13 +224,8 @@ impl Databases {
             let switches = std::mem::take(&mut database.switches);
             let alerts = std::mem::take(&mut database.alerts);
             if switches.len() > alerts {
-                let invariant = if name == VOLUME {
-                    Invariant::FailoverIsReported
-                } else {
-                    Invariant::AbandonedImageVolumeIsReported
-                };
                 sim.violate(
-                    invariant,
+                    Invariant::FailoverIsReported,
                     format!("{name} got other data at {switches:?}, with {alerts} alerts"),
                 );
             }

@@ -26,26 +26,10 @@ struct Difference {
     manual: &'static str,
 }
 
-/// The stages in which the container has been replaced, and those of them that follow the edit.
-const REPLACED: &[&str] = &["crash", "restart", "reboot", "edit", "down"];
+/// The stages that follow the edit.
 const EDITED_STAGES: &[&str] = &["edit", "down"];
 
-const DIFFERENCES: [Difference; 9] = [
-    Difference {
-        questions: &[(REPLACED, "/app.conf")],
-        plan: Some("writes to ./app.conf do not persist"),
-        manual: "`./app.conf:/app.conf`",
-    },
-    Difference {
-        questions: &[(REPLACED, "/etc/app/new")],
-        plan: Some("writes to ./conf.d do not persist"),
-        manual: "`./app.conf:/app.conf`",
-    },
-    Difference {
-        questions: &[(EDITED_STAGES, "/uploads/edited")],
-        plan: Some("writes to ./uploads persist, but your edits are not sent"),
-        manual: "`./uploads:/uploads`",
-    },
+const DIFFERENCES: [Difference; 6] = [
     Difference {
         questions: &[(&["down"], "/unnamed/new")],
         plan: Some("app_web keeps /unnamed in a volume, also after 'stack rm'"),

@@ -253,7 +253,6 @@ fn keep_image_volume(lab: &Lab) -> Result<()> {
     shop.write()?;
     shop.ok("service update -q --env-add A=b shop_db")?;
     shop.write()?;
-    shop.wait_for_text("status", "only their images declare these volumes")?;
 
     let home = lab
         .nodes()
@@ -269,30 +268,33 @@ fn keep_image_volume(lab: &Lab) -> Result<()> {
     }
     shop.write()?;
 
-    home.crash()?;
-    shop.wait_for_text("service ps shop_db", "waiting for its node until")?;
-
-    // A drain ends the wait, as its timeout would.
-    let drain = shop.run(&format!("node update --availability drain n{}", home.index))?;
-    ensure!(drain.stderr.contains("shop_db moves without"), "{drain:?}");
-    let other = lab.node(5 - home.index);
-    wait_until("it leaves the dead node", WAIT, || {
-        Ok(!other.tasks().is_empty())
+    // The volume gets a record once its node has reported a file in it.
+    wait_until("the cluster remembers the volume", WAIT, || {
+        let known = http::unix(&lab.node(1).socket(), "GET", "/shoal/data", "", WAIT)?;
+        Ok(String::from_utf8(known.body)?.contains(r#""Services":["shop_db"]"#))
     })?;
-    shop.wait_for_text("status", "without the data that it left in volume")?;
+    let drain = shop.run(&format!("node update --availability drain n{}", home.index))?;
+    ensure!(
+        drain.stderr.contains("shop_db.1 keeps running"),
+        "{drain:?}"
+    );
+    shop.write()?;
+
+    home.crash()?;
+    shop.wait_for_text("service ps --no-trunc shop_db", "is down and holds volume")?;
+    ensure!(lab.node(5 - home.index).tasks().is_empty());
 
     home.start()?;
-    let status = shop.run("status")?.stdout;
-    let advice = status
-        .split('\'')
-        .find_map(|text| text.strip_prefix("shoal volume rm"));
-    let advice = advice.context("status names no command that deletes the data")?;
-    shop.wait_for_text(&format!("volume rm{advice}"), "shop_db_data")
+    shop.ok(&format!(
+        "node update --availability active n{}",
+        home.index
+    ))?;
+    shop.write()
 }
 
 #[test]
 #[ignore = "needs root"]
-fn the_volume_of_an_image_outlives_its_task_and_is_reported_if_it_is_left_behind() -> Result<()> {
+fn a_task_stays_with_the_files_in_the_volume_of_its_image() -> Result<()> {
     let cluster = one_manager(3)?;
     check(&cluster, keep_image_volume(&cluster))
 }

@@ -157,11 +157,13 @@ fn keep_rows(lab: &Lab, stack: &str, storage: Storage) -> Result<()> {
 
     let renamed = |file: &mut File| file.storage = Storage::Named("two");
     let step = edit(operator, &[], renamed);
+    expect(operator, &step, Outcome::Kept, "pass --migrate-data")?;
+    let step = edit(operator, &["--migrate-data=false"], renamed);
     expect(
         operator,
         &step,
         Outcome::Announced,
-        "deploy with --migrate-data",
+        "its current data stays in",
     )?;
     expect(operator, &Step::Rollback, Outcome::Announced, "")?;
     let step = edit(operator, &["--migrate-data"], renamed);

@@ -225,7 +225,8 @@ fn life_cycle(lab: &Lab) -> Result<()> {
         &path,
         format!("services: {{good: {}}}", once("[work, '0']")),
     )?;
-    let ended = shoal.run(&["stack", "deploy", "-c", &file, "st"])?;
+    // With the image of a service that has left the file, it counts as that one's new name.
+    let ended = shoal.run(&["stack", "deploy", "--migrate-data=false", "-c", &file, "st"])?;
     ensure!(
         ended.code == 0 && ended.stderr.contains("Service st_good converged"),
         "{ended:?}"

@@ -134,16 +134,15 @@ fn shared(lab: &Lab) -> Result<()> {
         "services:\n{}volumes: {{one: , many: }}\n",
         services.concat()
     );
-    let said = deploy(lab, &file, &[])?;
+    deploy(lab, &file, &[])?;
+    shoal.ok(&["exec", "app_d.1", "touch", "/data/photo"])?;
+    shoal.ok(&["exec", "app_d.2", "ls", "/data/photo"])?;
+    let scaled = shoal.run(&["service", "scale", "app_a=2"])?;
     ensure!(
-        said.matches("each get a separate volume").count() == 1
-            && said.contains("replicas of app_d"),
-        "{said}"
+        scaled.code == 1 && scaled.stderr.contains("shoal.volumes=shared"),
+        "{scaled:?}"
     );
-    ensure!(
-        !deploy(lab, &file, &[])?.contains("each get a separate volume"),
-        "it was said twice"
-    );
+
     shoal.ok(&["exec", "app_a", "touch", "/data/upload"])?;
     for task in ["app_b", "app_c.1", "app_c.2", "app_c.3"] {
         shoal.ok(&["exec", task, "ls", "/data/upload"])?;

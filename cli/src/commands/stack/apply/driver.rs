@@ -13,7 +13,7 @@ use tokio::time::sleep;
 
 use super::handover::Holds;
 use super::legacy_handover::{self, LegacyHandover};
-use super::{Executor, Made, failed, warn_of_volumes};
+use super::{Executor, Made, check_volumes, failed};
 use crate::commands::route::deployed::Checker;
 use crate::commands::stack::migrate_data;
 use crate::commands::stack::narrator::Narrator;
@@ -294,13 +294,13 @@ impl Driver<'_> {
         let cleaned = executor
             .clean_up(conclusion, &self.execution.plan().rebased)
             .await;
-        if conclusion.outcome == Ending::Succeeded {
-            warn_of_volumes(executor.client, executor.plan, executor.cluster).await;
-        }
-        let result = self
+        let mut result = self
             .narrator
             .conclude(executor.client, report, conclusion, &self.states)
             .await;
+        if result.is_ok() && conclusion.outcome == Ending::Succeeded {
+            result = check_volumes(executor.client, executor.plan, executor.cluster).await;
+        }
 
         // Without an undo the services may still get ready, which the history then shows.
         let outcome = match (

@@ -8,7 +8,6 @@ use shoal_protocol::docker_api::{Created, File, FileBody, NetworkCreated};
 
 use super::{Executor, failed, print_line};
 use crate::client::escape;
-use crate::commands::stack::binds::{NewStorage, local};
 use crate::commands::stack::cluster::Cluster;
 use crate::commands::stack::plan;
 use crate::commands::stack::rollback_record;
@@ -44,7 +43,6 @@ impl Executor<'_> {
 
         for storage in &self.plan.storage {
             print_line(&format!("Creating {}", plan::describe_storage(storage)))?;
-            self.fill_volume(storage).await?;
         }
         Ok(ids)
     }
@@ -74,29 +72,6 @@ impl Executor<'_> {
         updated
             .map(drop)
             .map_err(failed(&format!("update {}", kind.name()), &file.spec.name))
-    }
-
-    async fn fill_volume(&self, storage: &NewStorage) -> Result<(), CliError> {
-        let Some(volume) = &storage.volume else {
-            return Ok(());
-        };
-
-        for node in storage.nodes.keys() {
-            let archive = local::archive(&storage.entries).map_err(|error| {
-                CliError::Failed(format!("failed to read {}: {error}", storage.source))
-            })?;
-            let path = format!(
-                "/shoal/volumes/{}/archive?node={}",
-                escape(volume),
-                escape(node)
-            );
-            let body = tokio::fs::File::from_std(archive);
-            self.client
-                .upload(hyper::Method::POST, &path, body)
-                .await
-                .map_err(failed("create volume", volume))?;
-        }
-        Ok(())
     }
 
     pub(super) async fn remove_records(&self, cluster: &Cluster) -> Result<(), CliError> {

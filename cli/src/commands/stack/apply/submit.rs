@@ -7,7 +7,7 @@ use shoal_protocol::docker_api::{Created, File, ReleaseStatus};
 use shoal_release::report::Outline;
 use shoal_release::{Change, PLAN_BYTES_MAX, Submission};
 
-use super::{ApplyArgs, Executor, warn_of_volumes};
+use super::{ApplyArgs, Executor, check_volumes};
 use crate::client::{Client, escape};
 use crate::commands::stack::cluster::Cluster;
 use crate::commands::stack::copier::Copier;
@@ -129,9 +129,10 @@ impl ApplyArgs {
             outline: receipt.outline,
             id,
         };
+        let mut volumes = Ok(());
         let end = watcher.run(client, async |client| {
             name_removed_files(client, &plan).await;
-            warn_of_volumes(client, &plan, &cluster).await;
+            volumes = check_volumes(client, &plan, &cluster).await;
         });
 
         if end.await? == End::Left && self.detach && !self.quiet {
@@ -139,7 +140,7 @@ impl ApplyArgs {
                 "To follow the release, run: shoal stack watch {stack}"
             )]);
         }
-        Ok(())
+        volumes
     }
 }
 

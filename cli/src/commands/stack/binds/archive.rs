@@ -23,7 +23,7 @@ const GROUPS: usize = 8;
 
 impl Source {
     /// Returns the names and the data of the secrets that carry the archive, in their order.
-    pub(super) fn parts(&self, stack: &str) -> Vec<(String, &[u8])> {
+    pub(crate) fn parts(&self, stack: &str) -> Vec<(String, &[u8])> {
         if self.groups.is_empty() {
             return self.ungrouped_parts(stack);
         }
@@ -92,7 +92,7 @@ fn normalized_entries(source: &Source, sources: &Sources) -> Vec<Entry> {
         }
 
         // If nothing is written, owners matter only where they decide who may read.
-        if !source.is_writable {
+        if !source.is_writable() {
             entry.mode &= 0o755;
             if entry.mode & 0o004 != 0 {
                 (entry.uid, entry.gid) = (0, 0);

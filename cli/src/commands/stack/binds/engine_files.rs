@@ -1,4 +1,4 @@
-//! Warns of mounts of Docker Engine's own files, in which monitoring tools find nothing on a node without it. Pure.
+//! Finds mounts of Docker Engine's own files, in which monitoring tools find nothing on a node without it. Pure.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -25,14 +25,9 @@ const DIRECTORIES: [(&str, &str); 8] = [
     ("/var/run/containerd", FOR_METRICS),
 ];
 
-/// Returns true for a path among the engine's files.
-pub(super) fn is_of_engine(path: &str) -> bool {
-    remedy(path).is_some()
-}
-
-/// Returns a warning for each such mount of a service that may run on a node without the engine.
-pub(super) fn warnings(stack: &Stack, cluster: &Cluster) -> BTreeSet<String> {
-    let mut warnings = BTreeSet::new();
+/// Describes each such mount of a service that may run on a node without the engine.
+pub(super) fn unusable(stack: &Stack, cluster: &Cluster) -> BTreeSet<String> {
+    let mut unusable = BTreeSet::new();
     for service in &stack.services {
         for bind in &service.binds {
             let path = clean_path(&bind.source);
@@ -44,18 +39,18 @@ pub(super) fn warnings(stack: &Stack, cluster: &Cluster) -> BTreeSet<String> {
             let is_missing = cluster.nodes_with(&path).is_empty();
             let name = &service.spec.name;
             if let Some(node) = nodes.iter().find(|node| !node.has_engine()) {
-                warnings.insert(format!(
-                    "{name} finds nothing in {path}, as node {} runs its containers without Docker Engine; {remedy}",
+                unusable.insert(format!(
+                    "{name} would find nothing in {path}, as node {} runs its containers without Docker Engine; {remedy}",
                     node.description.hostname
                 ));
             } else if is_missing && !cluster.paths.is_empty() {
-                warnings.insert(format!(
-                    "{name} finds nothing in {path}, as no node has it; see where Docker Engine keeps its files with 'docker info'"
+                unusable.insert(format!(
+                    "{name} would find nothing in {path}, as no node has it; see where Docker Engine keeps its files with 'docker info'"
                 ));
             }
         }
     }
-    warnings
+    unusable
 }
 
 fn remedy(path: &str) -> Option<&'static str> {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::io::{self, Read, Seek, Write};
+use std::io::{self, Read, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -166,13 +166,6 @@ pub(super) fn join(directory: &str, name: &str) -> String {
     format!("{}/{name}", directory.trim_end_matches('/'))
 }
 
-/// Writes entries as a tar archive to an unnamed temporary file, and returns it for reading.
-pub(crate) fn archive(entries: &[Entry]) -> io::Result<fs::File> {
-    let mut file = write_tar(entries, tempfile::tempfile()?)?;
-    file.rewind()?;
-    Ok(file)
-}
-
 /// Writes entries as a tar archive, and returns the writer.
 pub(super) fn write_tar<W: Write>(entries: &[Entry], writer: W) -> io::Result<W> {
     let mut builder = tar::Builder::new(writer);
@@ -252,7 +245,7 @@ mod tests {
             ]
         );
         assert_eq!(
-            tar::Archive::new(archive(&entries).unwrap())
+            tar::Archive::new(&write_tar(&entries, Vec::new()).unwrap()[..])
                 .entries()
                 .unwrap()
                 .count(),

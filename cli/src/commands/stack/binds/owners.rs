@@ -6,21 +6,20 @@
 use shoal_compose::Stack;
 
 use super::local::EntryKind;
-use super::source::{Content, Source};
+use super::source::Source;
 
 /// Makes the user of a source's containers the owner of its files.
 ///
-/// If that user comes from the image, it is not known here. The files then belong to root, and those that services are
-/// expected to write are open to all users. Settings keep their modes, as programs reject world-writable ones.
+/// If that user comes from the image, it is not known here. The files then belong to root, and the directories of a
+/// writable mount are open to all users. Files are so only with `:rw`, as programs reject world-writable settings.
 pub(super) fn give_to_containers(source: &mut Source, stack: &Stack) {
     let user = common_user(source, stack);
-    let holds_data = source.content() == Content::Data;
-    let gets_new_files = source.is_writable && !source.looks_like_settings();
+    let (is_writable, opens_files) = (source.is_writable(), source.is_declared_writable());
 
     for entry in source.local.iter_mut().flatten() {
         (entry.uid, entry.gid) = user.unwrap_or((0, 0));
 
-        let is_written = holds_data || gets_new_files && entry.kind == EntryKind::Directory;
+        let is_written = opens_files || is_writable && entry.kind == EntryKind::Directory;
         if user.is_none() && is_written {
             let owner_bits = entry.mode & 0o700;
             entry.mode = owner_bits | (owner_bits >> 3) | (owner_bits >> 6);
@@ -59,9 +58,8 @@ mod tests {
         for (user, mount, want) in [
             ("33:34", "./uploads:/x", ((33, 34), [0o755, 0o644])),
             ("33", "./keys:/x:ro", ((33, 0), [0o755, 0o644])),
-            ("node", "./uploads:/x", ((0, 0), [0o777, 0o666])),
+            ("node", "./uploads:/x:rw", ((0, 0), [0o777, 0o666])),
             ("", "./app:/app", ((0, 0), [0o777, 0o644])),
-            ("", "./mysql:/etc/mysql", ((0, 0), [0o755, 0o644])),
             ("", "./uploads:/x:ro", ((0, 0), [0o755, 0o644])),
         ] {
             let file =

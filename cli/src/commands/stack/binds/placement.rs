@@ -66,10 +66,8 @@ pub(crate) enum PlacementError {
 pub(super) struct Group {
     /// Indexes into the stack's services.
     services: Vec<usize>,
-    /// The directories and volumes that are created for them.
+    /// The directories that are created for them.
     created: Vec<String>,
-    /// True if only a constraint keeps them on their node.
-    needs_pin: bool,
     nodes: Nodes,
 }
 
@@ -137,8 +135,8 @@ pub(super) fn group(
             continue;
         }
 
-        // Unless the group needs a single copy of its storage, each node that could get a task gets its own.
-        let nodes = if needs_pin || specs[0].shares_volumes() {
+        // Each node that could get a task of a global service gets a directory of its own.
+        let nodes = if needs_pin {
             narrow(&specs, new, &(&used & &directories), cluster)?
         } else {
             let available = cluster
@@ -150,7 +148,6 @@ pub(super) fn group(
         groups.push(Group {
             services,
             created,
-            needs_pin,
             nodes,
         });
     }
@@ -174,7 +171,7 @@ impl Group {
         }
     }
 
-    /// Ties the services to their node, and returns the nodes for each new directory and volume. A daemon before 0.5
+    /// Ties the services to their node, and returns the nodes for each new directory. A daemon before 0.5
     /// gives no `choice`, in which case the first candidate is used.
     pub(super) fn pin(
         self,
@@ -200,23 +197,16 @@ impl Group {
 
         for index in &self.services {
             let spec = &mut stack.services[*index].spec;
-            if self.needs_pin {
-                spec.labels.insert(PINNED_LABEL.to_owned(), id.clone());
-                spec.task_template
-                    .placement
-                    .constraints
-                    .push(format!("node.id=={id}"));
-            } else {
-                // The scheduler may get the service before the node has reported the volume.
-                spec.labels
-                    .entry(NODE.to_owned())
-                    .or_insert_with(|| id.clone());
-            }
+            spec.labels.insert(PINNED_LABEL.to_owned(), id.clone());
+            spec.task_template
+                .placement
+                .constraints
+                .push(format!("node.id=={id}"));
         }
         Ok(self.storage_on(&[id]))
     }
 
-    /// Pairs each new directory and volume with each of these nodes.
+    /// Pairs each new directory with each of these nodes.
     fn storage_on(&self, nodes: &[String]) -> Vec<(String, String)> {
         let mut pairs = Vec::new();
         for name in &self.created {
@@ -234,7 +224,7 @@ fn is_translated(mount: &Mount) -> bool {
         .is_some_and(|options| options.labels.contains_key(SOURCE_LABEL))
 }
 
-/// Keeps the label that placed a service with its pre-filled volume, so that a redeployment finds nothing to change.
+/// Keeps the node that a deployed service asks for, so that a redeployment finds nothing to change.
 fn keep_requested_node(spec: &mut ServiceSpec, cluster: &Cluster) {
     if let Some(node) = cluster
         .spec(&spec.name)

@@ -1,7 +1,4 @@
-//! The sources of a stack's bind mounts, and whether each holds settings or data.
-//!
-//! A Compose file does not say which it is, and most files omit `:ro`, so it is guessed from names. Data is copied once
-//! and never overwritten, while settings are sent with each deployment. The plan reports each such guess.
+//! The sources of a stack's bind mounts, and whether a service can write to each.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -9,43 +6,11 @@ use std::path::Path;
 use shoal_compose::{Bind, Stack};
 use shoal_protocol::spec::mount::clean_path;
 
-use super::local::{Entry, EntryKind};
+use super::local::{Entry, EntryKind, join};
 use crate::commands::stack::short_hash;
 
 /// Directories of the kernel and of running processes. A source in them always means the node's own.
 const RUNTIME_DIRECTORIES: [&str; 5] = ["/dev", "/proc", "/run", "/sys", "/var/run"];
-/// Words in the name of a directory that holds data.
-const DATA_WORDS: [&str; 14] = [
-    "backup", "backups", "cache", "data", "database", "db", "log", "logs", "media", "pgdata",
-    "state", "storage", "upload", "uploads",
-];
-/// Suffixes of the names of files that programs write.
-const DATA_FILES: [&str; 10] = [
-    ".aof",
-    ".db",
-    ".log",
-    ".rdb",
-    ".sqlite",
-    ".sqlite3",
-    ".wt",
-    "PG_VERSION",
-    "acme.json",
-    "ibdata1",
-];
-/// Names of directories that programs only read.
-const SETTINGS_NAMES: [&str; 9] = [
-    "conf",
-    "conf.d",
-    "html",
-    "public",
-    "scripts",
-    "site",
-    "static",
-    "templates",
-    "www",
-];
-/// Prefixes of the targets that programs only read.
-const SETTINGS_TARGETS: [&str; 3] = ["/docker-entrypoint", "/etc/", "/usr/"];
 /// Upper bound on the readable part of a generated name. Hash and version have to fit into a secret's 64 characters.
 const NAME_CHARS_MAX: usize = 48;
 
@@ -61,12 +26,12 @@ pub(crate) struct Source {
     pub(crate) key: String,
     /// The mounts of the path, each with the index of its service.
     pub(crate) mounts: Vec<(usize, Bind)>,
-    /// True if a service can write to the path, also through a mount of a directory above it.
-    pub(crate) is_writable: bool,
+    /// The paths in containers at which a service can write to it, also through a mount of a directory above it.
+    pub(crate) writable_targets: Vec<String>,
     /// What the client has at the path, or the reason why that cannot be sent.
     pub(crate) local: Result<Vec<Entry>, String>,
-    /// The same as an archive, or the reason why it is too large for one. `None` for data, and while some nodes cannot
-    /// unpack archives.
+    /// The same as an archive, or the reason why it is too large for one. `None` while some nodes cannot unpack
+    /// archives.
     pub(crate) archive: Option<Result<Vec<u8>, String>>,
     /// The archives that replace a large one, each with a group of its files.
     pub(crate) groups: Vec<Vec<u8>>,
@@ -78,12 +43,8 @@ pub(super) enum Content {
     Missing,
     /// A directory without files.
     Empty,
-    /// Files that are sent with each deployment, and to which services are not expected to add any.
-    Settings,
-    /// Files that are sent with each deployment, and next to which services may write others.
-    Mixed,
-    /// Files that services write.
-    Data,
+    /// Files that can be sent with each deployment.
+    Files,
     /// Files that are unreadable or too large.
     Unsendable,
 }
@@ -104,26 +65,53 @@ pub(crate) fn sources(stack: &Stack) -> Sources {
                 path: path.clone(),
                 key,
                 mounts: Vec::new(),
-                is_writable: false,
+                writable_targets: Vec::new(),
                 local: Ok(Vec::new()),
                 archive: None,
                 groups: Vec::new(),
             };
             let source = sources.entry(path).or_insert(new);
-            source.is_writable |= !bind.read_only;
             source.mounts.push((index, bind.clone()));
         }
     }
 
     for path in sources.keys().cloned().collect::<Vec<_>>() {
-        let has_writable_parent = parents(&path)
-            .filter_map(|parent| sources.get(parent))
-            .any(|parent| parent.is_writable);
-        if has_writable_parent && let Some(source) = sources.get_mut(&path) {
-            source.is_writable = true;
+        let targets = writable_targets(&path, &sources, stack);
+        if let Some(source) = sources.get_mut(&path) {
+            source.writable_targets = targets;
         }
     }
     sources
+}
+
+/// Returns the [`Source::writable_targets`] of a path.
+fn writable_targets(path: &str, sources: &Sources, stack: &Stack) -> Vec<String> {
+    let own = sources[path]
+        .mounts
+        .iter()
+        .filter(|(_, bind)| !bind.read_only);
+    let mut targets: Vec<String> = own.map(|(_, bind)| clean_path(&bind.target)).collect();
+
+    for parent in parents(path).filter_map(|parent| sources.get(parent)) {
+        for (index, bind) in parent.mounts.iter().filter(|(_, bind)| !bind.read_only) {
+            let target = join(&clean_path(&bind.target), &path[parent.path.len() + 1..]);
+            let mounts = &stack.services[*index]
+                .spec
+                .task_template
+                .container_spec
+                .mounts;
+            if mounts
+                .iter()
+                .all(|mount| clean_path(&mount.target) != target)
+            {
+                targets.push(target);
+            }
+        }
+    }
+
+    targets.sort();
+    targets.dedup();
+    targets
 }
 
 /// Returns true for a path that the kernel or a running process provides, and that is never created or sent.
@@ -235,14 +223,13 @@ impl Source {
         self.archive.as_ref()?.as_deref().ok()
     }
 
-    /// Returns true if each of the source's own mounts has `:ro`.
-    pub(super) fn is_declared_read_only(&self) -> bool {
-        self.mounts.iter().all(|(_, bind)| bind.read_only)
+    pub(super) fn is_writable(&self) -> bool {
+        !self.writable_targets.is_empty()
     }
 
-    /// Returns true if the source has files, and they are not classified as data.
-    pub(super) fn has_files_to_send(&self) -> bool {
-        self.files().next().is_some() && !(self.is_writable && self.looks_like_data())
+    /// Returns true if a mount says that its service writes to the source, by `:rw` or `read_only: false`.
+    pub(super) fn is_declared_writable(&self) -> bool {
+        self.mounts.iter().any(|(_, bind)| bind.is_read_write)
     }
 
     pub(super) fn content(&self) -> Content {
@@ -252,65 +239,12 @@ impl Source {
             Content::Missing
         } else if self.files().next().is_none() {
             Content::Empty
-        } else if !self.has_files_to_send() {
-            Content::Data
-        } else if !self.fits_secrets() && self.packed().is_none() {
-            Content::Unsendable
-        } else if !self.is_writable || self.is_file() || self.looks_like_settings() {
-            Content::Settings
+        } else if self.packed().is_some() || self.fits_secrets() && !self.is_writable() {
+            Content::Files
         } else {
-            Content::Mixed
+            Content::Unsendable
         }
     }
-
-    /// Returns true if the source is so clearly settings that the cluster's existing storage for it is ignored.
-    pub(super) fn is_plain_settings(&self) -> bool {
-        self.content() == Content::Settings && (self.fits_secrets() || !self.is_writable)
-    }
-
-    /// Returns true if all mounts are in directories that programs seldom write to.
-    pub(super) fn has_system_targets(&self) -> bool {
-        self.targets().all(|target| {
-            SETTINGS_TARGETS
-                .iter()
-                .any(|start| target.starts_with(start))
-        })
-    }
-
-    /// Guesses from names whether services write data to the source. The name of a directory on the client is the
-    /// weakest sign, so any sign of settings overrules it.
-    fn looks_like_data(&self) -> bool {
-        if self.is_file() {
-            // Users create an empty file so that Docker does not create a directory in its place.
-            let is_empty = self.entries()[0].kind == EntryKind::Loaded(Vec::new());
-            return is_empty || is_data_file(&self.path);
-        }
-
-        self.files().any(|file| is_data_file(&file.name))
-            || self.targets().any(has_data_word)
-            || has_data_word(&self.key) && !self.looks_like_settings()
-    }
-
-    pub(super) fn looks_like_settings(&self) -> bool {
-        self.targets()
-            .chain([&*self.key])
-            .any(|path| SETTINGS_NAMES.contains(&base_name(path)))
-            || self.has_system_targets()
-    }
-
-    fn targets(&self) -> impl Iterator<Item = &str> {
-        self.mounts.iter().map(|(_, bind)| &*bind.target)
-    }
-}
-
-fn is_data_file(name: &str) -> bool {
-    DATA_FILES.iter().any(|suffix| name.ends_with(suffix))
-}
-
-fn has_data_word(path: &str) -> bool {
-    base_name(path)
-        .split(['-', '_', '.'])
-        .any(|word| DATA_WORDS.contains(&word))
 }
 
 pub(super) fn base_name(path: &str) -> &str {

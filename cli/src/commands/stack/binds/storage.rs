@@ -4,6 +4,7 @@
 //! paths that exist on the nodes, and only then the client's files.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::path::Path;
 
 use shoal_compose::Stack;
@@ -12,7 +13,7 @@ use shoal_protocol::docker_api::Node;
 use shoal_protocol::object::DATA_BYTES_LIMIT;
 use shoal_protocol::spec::file::FILES_MAX;
 use shoal_protocol::spec::mount::{MountKind, clean_path};
-use shoal_protocol::spec::{Mount, ServiceSpec, sent_files};
+use shoal_protocol::spec::{Mount, ServiceSpec};
 use shoal_protocol::text::units::bytes_size;
 
 use super::BindError;
@@ -27,25 +28,78 @@ pub(crate) const SOURCE_LABEL: &str = shoal_protocol::labels::table::SOURCE.name
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum MountError {
     #[error(
-        "the stack has files from it, but {path} does not exist; restore it, or remove the mount"
+        "the stack has files from it, but {path} does not exist; restore it, or {}",
+        .by_name.as_ref().map_or_else(|| "remove the mount".to_owned(), NamedMount::to_string)
     )]
-    Removed { path: String },
+    Removed {
+        path: String,
+        by_name: Option<NamedMount>,
+    },
     #[error("it exists neither here nor on a node; create it, or set create_host_path")]
     Missing,
     #[error(
-        "its files are sent with each deployment, but it now has data or large files too; move \
-         those out of it"
+        "it is deployed without a volume, and without :ro its writes are kept in one, so that its tasks share a node; \
+         write {} if they only read it, or add :rw to keep their writes from now on", .read_only.join(" and ")
     )]
-    GainedData,
+    WouldKeepWrites { read_only: Vec<String> },
+    #[error(
+        "its data is in a volume, to which your files there have not been sent; add :rw to send them with each \
+         deployment. To leave the data as it is, move your files away, or {by_name}"
+    )]
+    NotSent { by_name: NamedMount },
+    #[error(
+        "it is deployed from {old} on the nodes, so your files would not arrive; write that path in the file to keep \
+         using it, or add :ro to send your files"
+    )]
+    Elsewhere { old: String },
     #[error(
         "no node has it, and it cannot be sent: {cause}; build it into the image, put it on the nodes, or copy it \
-         once with: tar -cC {tar_arguments} | shoal volume restore {volume}"
+         once with: tar -cC {tar_arguments} | shoal volume restore {}\nand then {by_name}", .by_name.volume
     )]
     Unsendable {
         cause: String,
         tar_arguments: String,
-        volume: String,
+        by_name: NamedMount,
     },
+    #[error(
+        "your files cannot be sent: {cause}. To keep its data in the cluster, move your files away, or {by_name}"
+    )]
+    Outgrown { cause: String, by_name: NamedMount },
+}
+
+/// The lines of a Compose file that mount the volume of a source by its name, so that no files are sent into it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct NamedMount {
+    volume: String,
+    entry: String,
+}
+
+impl NamedMount {
+    pub(super) fn new(source: &Source, volume: &Volume) -> Self {
+        let (_, bind) = &source.mounts[0];
+        let (name, target, subpath) = (&volume.name, &bind.target, &volume.subpath);
+        let entry = match (subpath.is_empty(), bind.read_only) {
+            (true, false) => format!("{name}:{target}"),
+            (true, true) => format!("{name}:{target}:ro"),
+            (false, read_only) => format!(
+                "{{type: volume, source: {name}, target: {target}, read_only: {read_only}, volume: {{subpath: {subpath}}}}}"
+            ),
+        };
+        Self {
+            volume: name.clone(),
+            entry,
+        }
+    }
+}
+
+impl fmt::Display for NamedMount {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { volume, entry } = self;
+        write!(
+            f,
+            "mount '{entry}' instead, and add '{volume}: {{name: {volume}}}' to the file's volumes"
+        )
+    }
 }
 
 /// Where a source is stored.
@@ -59,7 +113,7 @@ pub(super) enum Storage {
     Absent,
     /// In a read-only secret for each file.
     Secrets,
-    /// In an archive, of which each task gets a copy.
+    /// In an archive, of which each task gets a read-only copy.
     Copy,
     Volume(Volume),
 }
@@ -69,50 +123,28 @@ pub(super) struct Volume {
     pub(super) name: String,
     /// The path of the source in the volume; empty for all of it.
     pub(super) subpath: String,
-    pub(super) edits: Edits,
+    /// True if the node of each task merges the client's files into it.
+    pub(super) is_merged: bool,
     pub(super) is_new: bool,
 }
 
-/// How edits to the client's files reach a volume.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Edits {
-    /// They do not: the files were copied once.
-    Never,
-    /// Each file is mounted over the volume, as a read-only secret.
-    Overlaid,
-    /// The node merges an archive into the volume.
-    Merged,
-}
-
-impl Storage {
-    /// Returns true if each file of the source is a secret.
-    pub(super) fn has_secret_per_file(&self) -> bool {
-        match self {
-            Self::Secrets => true,
-            Self::Volume(volume) => volume.edits == Edits::Overlaid,
-            Self::Host(_) | Self::NewDirectory | Self::Absent | Self::Copy => false,
-        }
-    }
-}
-
-/// Returns the storage of each source by path, and warnings.
+/// Returns the storage of each source by path.
 pub(super) fn choose(
     stack: &Stack,
     sources: &Sources,
     cluster: &Cluster,
-) -> Result<(BTreeMap<String, Storage>, Vec<String>), BindError> {
+) -> Result<BTreeMap<String, Storage>, BindError> {
     let mounted = cluster
         .services_of(&stack.name)
         .flat_map(|service| &service.spec.task_template.container_spec.mounts)
         .map(|mount| &mount.source);
-    let mut chooser = Chooser {
+    let chooser = Chooser {
         stack,
         sources,
         cluster,
         volumes: cluster.volumes.keys().chain(mounted).collect(),
         sent: sent_sources(stack, cluster),
         predecessors: predecessors(stack, sources, cluster),
-        warnings: Vec::new(),
     };
 
     let mut chosen = BTreeMap::new();
@@ -129,39 +161,23 @@ pub(super) fn choose(
             .choose(source, is_in_host_directory)
             .map_err(|cause| BindError::Mount {
                 key: source.key.clone(),
-                cause,
+                cause: Box::new(cause),
             })?;
         chosen.insert(path.clone(), storage);
     }
 
     limit_secrets(stack, sources, &mut chosen);
-    Ok((chosen, chooser.warnings))
+    Ok(chosen)
 }
 
-fn has_gained_settings(source: &Source) -> bool {
-    matches!(source.content(), Content::Settings | Content::Mixed) && source.packed().is_some()
-}
-
-/// Returns the sources that the deployed services of a stack get as secrets, by key.
-fn sent_sources<'a>(stack: &Stack, cluster: &'a Cluster) -> BTreeMap<&'a String, Sent> {
-    let files = cluster
+/// Returns the keys of the sources that the deployed services of a stack get as secrets.
+fn sent_sources<'a>(stack: &Stack, cluster: &'a Cluster) -> BTreeSet<&'a String> {
+    cluster
         .services_of(&stack.name)
         .flat_map(|service| service.spec.task_template.container_spec.files())
-        .filter_map(|file| cluster.file(file.kind, file.name));
-
-    let mut sent = BTreeMap::new();
-    for labels in files.map(|file| &file.spec.labels) {
-        let Some(key) = labels.get(SOURCE_LABEL) else {
-            continue;
-        };
-        let form = if labels.contains_key(sent_files::LABEL) {
-            Sent::AsArchive
-        } else {
-            Sent::FileByFile
-        };
-        sent.insert(key, form);
-    }
-    sent
+        .filter_map(|file| cluster.file(file.kind, file.name))
+        .filter_map(|file| file.spec.labels.get(SOURCE_LABEL))
+        .collect()
 }
 
 /// Sends the sources of a service as archives if it would otherwise exceed the limit on secrets.
@@ -177,7 +193,7 @@ fn limit_secrets(stack: &Stack, sources: &Sources, chosen: &mut BTreeMap<String,
                 mounted.extend(nested(sources, &path).map(|(_, inner)| inner));
             }
         }
-        mounted.retain(|source| chosen[&source.path].has_secret_per_file());
+        mounted.retain(|source| chosen[&source.path] == Storage::Secrets);
 
         let files: usize = mounted.iter().map(|source| source.files().count()).sum();
         if files + service.spec.task_template.container_spec.secrets.len() <= FILES_MAX {
@@ -188,11 +204,7 @@ fn limit_secrets(stack: &Stack, sources: &Sources, chosen: &mut BTreeMap<String,
             .into_iter()
             .filter(|source| source.packed().is_some())
         {
-            match chosen.get_mut(&source.path) {
-                Some(Storage::Volume(volume)) => volume.edits = Edits::Merged,
-                Some(storage) => *storage = Storage::Copy,
-                None => {}
-            }
+            chosen.insert(source.path.clone(), Storage::Copy);
         }
     }
 }
@@ -285,13 +297,6 @@ pub(super) fn creates_source(mount: &Mount) -> bool {
         .is_some_and(|options| options.create_mountpoint)
 }
 
-/// The form in which the deployed services get the files of a source.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Sent {
-    FileByFile,
-    AsArchive,
-}
-
 struct Chooser<'a> {
     stack: &'a Stack,
     sources: &'a Sources,
@@ -299,28 +304,25 @@ struct Chooser<'a> {
     /// Volumes that a node has or the stack mounts. The latter may be on a node that is down.
     volumes: BTreeSet<&'a String>,
     /// The sources that the stack currently gets as secrets, by key.
-    sent: BTreeMap<&'a String, Sent>,
+    sent: BTreeSet<&'a String>,
     predecessors: BTreeMap<&'a str, Vec<&'a Mount>>,
-    warnings: Vec<String>,
 }
 
 impl Chooser<'_> {
     /// Chooses the storage of one source, by the order of precedence that the module describes.
-    fn choose(
-        &mut self,
-        source: &Source,
-        is_in_host_directory: bool,
-    ) -> Result<Storage, MountError> {
+    fn choose(&self, source: &Source, is_in_host_directory: bool) -> Result<Storage, MountError> {
         let content = source.content();
-        let was_sent = self.sent.contains_key(&source.key);
+        let was_sent = self.sent.contains(&source.key);
         // Otherwise the files that services now have would silently be replaced by an empty mount.
         if was_sent && content == Content::Missing {
+            let volume = self.existing_volume(source)?;
             return Err(MountError::Removed {
                 path: source.path.clone(),
+                by_name: volume.map(|volume| NamedMount::new(source, &volume)),
             });
         }
 
-        if let Some(path) = self.path_in_use(source) {
+        if let Some(path) = self.path_in_use(source)? {
             return Ok(Storage::Host(path));
         }
         if let Some(volume) = self.existing_volume(source)? {
@@ -337,16 +339,15 @@ impl Chooser<'_> {
             Content::Missing if !source.mounts.iter().any(|(_, bind)| bind.create_host_path) => {
                 return Err(MountError::Missing);
             }
-            Content::Settings | Content::Mixed => self.storage_for_files(source),
+            Content::Files => self.storage_for_files(source)?,
             Content::Missing | Content::Empty if is_of_nodes && self.has_writer(source) => {
                 Storage::NewDirectory
             }
             // An empty directory would hide what the image has there, such as `/etc/timezone`.
             Content::Missing if is_of_nodes => Storage::Absent,
             // With no files to send, this mounts only an empty, read-only directory, which needs no particular node.
-            Content::Missing | Content::Empty if !source.is_writable => Storage::Secrets,
-            Content::Data if source.is_file() => Storage::Volume(self.volume(source, Layout::File)),
-            Content::Missing | Content::Empty | Content::Data => {
+            Content::Missing | Content::Empty if !source.is_writable() => Storage::Secrets,
+            Content::Missing | Content::Empty => {
                 Storage::Volume(self.volume(source, Layout::Directory))
             }
         })
@@ -354,55 +355,41 @@ impl Chooser<'_> {
 
     /// Returns true if a service can write to a source, or to a path below it.
     fn has_writer(&self, source: &Source) -> bool {
-        source.is_writable || nested(self.sources, &source.path).any(|(_, inner)| inner.is_writable)
+        source.is_writable()
+            || nested(self.sources, &source.path).any(|(_, inner)| inner.is_writable())
     }
 
     /// Chooses the storage for files that are sent with each deployment.
-    fn storage_for_files(&self, source: &Source) -> Storage {
+    fn storage_for_files(&self, source: &Source) -> Result<Storage, MountError> {
+        if !source.is_writable() {
+            return Ok(if source.fits_secrets() {
+                Storage::Secrets
+            } else {
+                Storage::Copy
+            });
+        }
+
+        // A volume changes where deployed tasks may run and how they are updated, so the file has to ask for it.
+        if self.sent.contains(&source.key) && !self.is_declared_writable(source) {
+            let targets = source.writable_targets.iter();
+            let lines = targets.map(|target| format!("'{}:{target}:ro'", source.key));
+            return Err(MountError::WouldKeepWrites {
+                read_only: lines.collect(),
+            });
+        }
+
         let layout = if source.is_file() {
             Layout::SentFile
         } else {
             Layout::SentDirectory
         };
-
-        let is_archive = self.is_sent_as_archive(source);
-        if source.content() == Content::Mixed || is_archive && self.keeps_writes(source) {
-            Storage::Volume(self.volume(source, layout))
-        } else if is_archive {
-            Storage::Copy
-        } else {
-            Storage::Secrets
-        }
-    }
-
-    /// Returns true if a source is sent as an archive, which alone can be large or writable. Files that were deployed
-    /// one by one stay so, and thus read-only, until the Compose file asks for writes, as the change replaces tasks.
-    fn is_sent_as_archive(&self, source: &Source) -> bool {
-        if source.packed().is_none() {
-            return false;
-        }
-        let is_deployed_read_only = self.sent.get(&source.key) == Some(&Sent::FileByFile);
-        !source.fits_secrets()
-            || self.is_read_write(source)
-            || source.is_writable && !is_deployed_read_only
-    }
-
-    /// Returns true if the writes of services to a source must outlive their tasks. That ties them to a node, which a
-    /// file or directory of settings should not do just because its mount lacks `:ro`.
-    fn keeps_writes(&self, source: &Source) -> bool {
-        let is_shared = source
-            .mounts
-            .iter()
-            .any(|(index, _)| *index != source.mounts[0].0);
-        let may_get_new_files = !source.is_file() && (is_shared || !source.has_system_targets());
-        self.is_read_write(source) || may_get_new_files && !source.is_declared_read_only()
+        Ok(Storage::Volume(self.volume(source, layout)))
     }
 
     /// Returns true if a source, or a directory above it, is mounted with `:rw`.
-    fn is_read_write(&self, source: &Source) -> bool {
+    fn is_declared_writable(&self, source: &Source) -> bool {
         let above = parents(&source.path).filter_map(|path| self.sources.get(path));
-        let mut mounts = above.chain([source]).flat_map(|source| &source.mounts);
-        mounts.any(|(_, bind)| bind.is_read_write)
+        above.chain([source]).any(Source::is_declared_writable)
     }
 
     /// Returns false if a mount has never worked, because no node has its source.
@@ -418,18 +405,18 @@ impl Chooser<'_> {
 
     /// Returns the host path that deployed services use for a source, if they should keep using it. It differs from the
     /// source's own path if the stack was deployed from another directory.
-    fn path_in_use(&mut self, source: &Source) -> Option<String> {
+    fn path_in_use(&self, source: &Source) -> Result<Option<String>, MountError> {
         let mut mounts = self.predecessors[&*source.path].clone();
         mounts.retain(|mount| mount.kind == MountKind::Bind && self.may_exist(mount));
         if mounts
             .iter()
             .any(|mount| clean_path(&mount.source) == source.path)
         {
-            return Some(source.path.clone());
+            return Ok(Some(source.path.clone()));
         }
-        // Only a path in the project depends on the client's directory. Settings need no old path, as they can be sent.
-        if !source.is_in_project() || source.is_plain_settings() {
-            return None;
+        // Only a path in the project depends on the client's directory. Read-only files can be sent instead.
+        if !source.is_in_project() || is_read_only_files(source) {
+            return Ok(None);
         }
 
         let relative_path: Vec<&str> = source
@@ -437,10 +424,11 @@ impl Chooser<'_> {
             .split('/')
             .skip_while(|name| [".", "..", "~"].contains(name))
             .collect();
-        let old = &mounts
-            .iter()
-            .find(|mount| Path::new(&mount.source).ends_with(relative_path.join("/")))?
-            .source;
+        let mut paths = mounts.iter().map(|mount| clean_path(&mount.source));
+        let Some(old) = paths.find(|path| Path::new(path).ends_with(relative_path.join("/")))
+        else {
+            return Ok(None);
+        };
 
         // If a node has files at the new path, that path is used. An empty directory there does not count, as the data
         // is then still at the old path.
@@ -450,22 +438,19 @@ impl Chooser<'_> {
             .values()
             .filter_map(|paths| paths.get(&source.path));
         if statuses.any(|status| status.missing_components == 0 && !status.is_empty_directory) {
-            return Some(source.path.clone());
+            return Ok(Some(source.path.clone()));
         }
 
-        self.warnings.push(format!(
-            "{} still refers to {old} on the nodes, as the stack was deployed from there before; write that path in \
-             the file",
-            source.key
-        ));
-        Some(clean_path(old))
+        match source.content() {
+            Content::Missing | Content::Empty => Ok(Some(old)),
+            Content::Files | Content::Unsendable => Err(MountError::Elsewhere { old }),
+        }
     }
 
     /// Returns the volume that an earlier deployment created for a source or for a directory above it.
-    fn existing_volume(&mut self, source: &Source) -> Result<Option<Volume>, MountError> {
+    fn existing_volume(&self, source: &Source) -> Result<Option<Volume>, MountError> {
         let content = source.content();
-        // Adding `:ro` is how a user corrects settings that were taken for data, so it overrules an existing volume.
-        if content == Content::Settings && source.is_declared_read_only() {
+        if is_read_only_files(source) {
             return Ok(None);
         }
 
@@ -485,40 +470,33 @@ impl Chooser<'_> {
         };
 
         let mut own = layouts.iter().map(|layout| self.volume(source, *layout));
-        let volume = match own.find(|volume| !volume.is_new) {
-            Some(volume) => volume,
-            None if source.is_plain_settings() => return Ok(None),
-            None => match self.volume_above(source) {
-                Some(volume) if content == Content::Data => return Ok(Some(volume)),
-                Some(volume) => volume,
-                None => return Ok(None),
-            },
+        let own = own.find(|volume| !volume.is_new);
+        let is_own = own.is_some();
+        let Some(volume) = own.or_else(|| self.volume_above(source)) else {
+            return Ok(None);
         };
 
-        match (content, volume.edits) {
-            (Content::Settings | Content::Mixed, Edits::Merged) if self.is_first_send(source) => {
-                self.warnings.push(format!(
-                    "{} now has files, which are sent into volume {}. If a service has written one of the same \
-                     name, yours wins; if they are data from a local run, roll back and move them away",
-                    source.key, volume.name
-                ));
+        let by_name = NamedMount::new(source, &volume);
+        match content {
+            Content::Missing | Content::Empty => Ok(Some(volume)),
+            Content::Unsendable => Err(MountError::Outgrown {
+                cause: unsendable_cause(source),
+                by_name,
+            }),
+            // The files may be from a local run, or may have been copied once and then changed by tasks.
+            Content::Files if self.lacks_files(&volume) && !self.is_declared_writable(source) => {
+                Err(MountError::NotSent { by_name })
             }
-            (Content::Missing | Content::Empty, _)
-            | (Content::Settings | Content::Mixed, Edits::Overlaid | Edits::Merged) => {}
-            (Content::Data | Content::Unsendable, Edits::Overlaid | Edits::Merged) => {
-                return Err(MountError::GainedData);
-            }
-            (_, Edits::Never) => self.warnings.push(format!(
-                "{} is not sent, as its data is in volume {}; if it holds settings, mount it with :ro",
-                source.key, volume.name
-            )),
+            // Files are merged only into a whole volume, so a path within another one gets its own.
+            Content::Files => Ok(is_own.then_some(volume)),
         }
-        Ok(Some(volume))
     }
 
-    /// Returns true if deployed services mount a source, and have none of its files.
-    fn is_first_send(&self, source: &Source) -> bool {
-        !self.sent.contains_key(&source.key) && !self.predecessors[&*source.path].is_empty()
+    /// Returns true if a deployed service mounts a volume without sent files.
+    fn lacks_files(&self, volume: &Volume) -> bool {
+        let services = self.cluster.services_of(&self.stack.name);
+        let mut mounts = services.flat_map(|service| service.spec.common_mounts());
+        mounts.any(|mount| mount.source == volume.name && mount.archive().is_none())
     }
 
     /// Returns the existing volume of the nearest directory above a source.
@@ -530,7 +508,7 @@ impl Chooser<'_> {
                     return Some(Volume {
                         name,
                         subpath: source.key[key.len() + 1..].to_owned(),
-                        edits: Edits::Never,
+                        is_merged: false,
                         is_new: false,
                     });
                 }
@@ -546,31 +524,19 @@ impl Chooser<'_> {
         } else {
             ""
         };
-        let edits = match layout {
-            // It may have been empty at first, so what it has now decides.
-            Layout::Directory if has_gained_settings(source) => Edits::Merged,
-            Layout::Directory | Layout::SentDirectory if self.was_merged(source) => Edits::Merged,
-            Layout::Directory | Layout::File => Edits::Never,
-            Layout::SentDirectory | Layout::SentFile if self.is_sent_as_archive(source) => {
-                Edits::Merged
-            }
-            Layout::SentDirectory | Layout::SentFile => Edits::Overlaid,
+        // An empty archive removes the files that were sent before.
+        let is_merged = match source.content() {
+            Content::Files => true,
+            Content::Empty => self.sent.contains(&source.key) && source.packed().is_some(),
+            Content::Missing | Content::Unsendable => false,
         };
 
         Volume {
             is_new: !self.volumes.contains(&name),
             name,
             subpath: subpath.to_owned(),
-            edits,
+            is_merged,
         }
-    }
-
-    /// Returns true if a source has lost its files or gained data, and the deployed services have its earlier archive.
-    fn was_merged(&self, source: &Source) -> bool {
-        matches!(
-            source.content(),
-            Content::Empty | Content::Data | Content::Unsendable
-        ) && self.sent.get(&source.key) == Some(&Sent::AsArchive)
     }
 
     /// Returns true if a source refers to a path on the nodes, as it does in Swarm.
@@ -594,23 +560,12 @@ impl Chooser<'_> {
             return self.cluster.paths.is_empty() || !source.is_in_project() && !some_lack_it;
         }
 
-        // If the client runs on a node, only that node has the project, and the others need its settings too.
-        let is_needed_elsewhere = some_lack_it && (!source.is_writable || !some_have_it);
-        !(source.is_in_project() && source.content() == Content::Settings && is_needed_elsewhere)
+        // If the client runs on a node, only that node has the project, and the others need its files too.
+        let is_needed_elsewhere = some_lack_it && (!source.is_writable() || !some_have_it);
+        !(source.is_in_project() && source.content() == Content::Files && is_needed_elsewhere)
     }
 
     fn unsendable_error(&self, source: &Source) -> MountError {
-        let cause = match (&source.local, &source.archive) {
-            (Err(cause), _) | (_, Some(Err(cause))) => cause.clone(),
-            (Ok(_), Some(Ok(_)) | None) => format!(
-                "until all nodes have shoal {}, settings may have {SETTINGS_FILES_MAX} files of less than {} each and \
-                 {} in all, and links only to their own files",
-                Level::SENT_FILES,
-                bytes_size(DATA_BYTES_LIMIT as u64),
-                bytes_size(SETTINGS_BYTES_MAX)
-            ),
-        };
-
         let (layout, tar_arguments) = match source.path.rsplit_once('/') {
             Some((directory, name)) if source.is_file() => {
                 (Layout::File, format!("'{directory}/' '{name}'"))
@@ -618,10 +573,28 @@ impl Chooser<'_> {
             Some(_) | None => (Layout::Directory, format!("'{}' .", source.path)),
         };
         MountError::Unsendable {
-            cause,
+            cause: unsendable_cause(source),
             tar_arguments,
-            volume: self.volume(source, layout).name,
+            by_name: NamedMount::new(source, &self.volume(source, layout)),
         }
+    }
+}
+
+/// Returns true for files that can be sent, and that no service can change. They need no storage of earlier deployments.
+fn is_read_only_files(source: &Source) -> bool {
+    source.content() == Content::Files && !source.is_writable()
+}
+
+fn unsendable_cause(source: &Source) -> String {
+    match (&source.local, &source.archive) {
+        (Err(cause), _) | (_, Some(Err(cause))) => cause.clone(),
+        (Ok(_), Some(Ok(_)) | None) => format!(
+            "until all nodes have shoal {}, a source needs :ro, and may have {SETTINGS_FILES_MAX} files of less than {} \
+             each and {} in all, and links only to its own files",
+            Level::SENT_FILES,
+            bytes_size(DATA_BYTES_LIMIT as u64),
+            bytes_size(SETTINGS_BYTES_MAX)
+        ),
     }
 }
 

@@ -4,9 +4,9 @@ use std::io::Read;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use shoal_protocol::docker_api::{NodeState, Plugin};
+use shoal_protocol::Kind;
+use shoal_protocol::docker_api::{KnownVolume, NodeState, Plugin};
 use shoal_protocol::spec::sent_files::ARCHIVE_BYTES_MAX;
-use shoal_protocol::{Kind, Level};
 
 use super::source::object_name;
 use crate::commands::stack::testing::Fixture;
@@ -42,23 +42,19 @@ fn summary(fixture: &Fixture, service: &str) -> String {
 }
 
 #[test]
-fn before_the_upgrade_a_mount_becomes_what_its_source_needs() {
+fn a_mount_becomes_what_its_source_needs() {
     // The mount, a file of the client, and the nodes that have the source.
     for (mount, local, nodes, want) in [
-        ("./site.key:/key", "site.key", "", "secret /key"),
+        ("./site.key:/key:ro", "site.key", "", "secret /key"),
         ("./x:/x:ro", "x/sub/a", "", "tmpfs /x, secret /x/sub/a"),
-        ("./x:/etc/x", "x/a", "", "tmpfs /etc/x, secret /etc/x/a"),
-        ("./x:/etc/x", "x/a.db", "", "volume /etc/x"),
         (
-            "./config:/config",
-            "config/a",
+            "./data:/data:ro",
+            "data/a.db",
             "",
-            "volume /config, secret /config/a",
+            "tmpfs /data, secret /data/a.db",
         ),
         ("./x:/x", "other", "", "volume /x"),
         ("./x:/etc/x", "x/.gitkeep", "", "volume /etc/x"),
-        ("./data:/x", "data/a", "", "volume /x"),
-        ("./a.sqlite:/a", "a.sqlite", "", "volume /a"),
         (
             "./x:/x:ro, named:/x/sub",
             "x/sub/a",
@@ -70,9 +66,9 @@ fn before_the_upgrade_a_mount_becomes_what_its_source_needs() {
         ("./data:/x", "data/a", "n2", "bind /x, node.id==n2"),
         ("/nowhere/x:/x", "other", "n1 n2", "bind /x"),
         ("/nowhere/x:/x", "other", "", "bind /x, node.id==n1"),
-        ("/var/run/docker.sock:/x", "other", "", "bind /x"),
+        ("/proc:/x", "other", "n1 n2", "bind /x"),
     ] {
-        let mut fixture = Fixture::new();
+        let mut fixture = Fixture::upgraded();
         fixture.write(local, "text");
         let source = fixture.path(mount.split(':').next().unwrap().trim_start_matches("./"));
         fixture.host_paths = nodes
@@ -93,82 +89,89 @@ fn before_the_upgrade_a_mount_becomes_what_its_source_needs() {
     }
 }
 
+/// Returns a file whose service `a` mounts the volume `v`, and has these further keys.
+fn with_volume(keys: &str) -> String {
+    format!("services: {{a: {{image: i, volumes: ['v:/v'], {keys}}}}}\nvolumes: {{v: }}")
+}
+
 #[test]
-fn replicas_share_a_named_volume_unless_they_were_deployed_for_swarm() {
-    let for_swarm =
-        "services: {a: {image: i, volumes: ['v:/v'], deploy: {replicas: 2}}}\nvolumes: {v: }";
-    let for_compose = &for_swarm.replace("image: i", "image: i, restart: always")[..];
-    for (files, want) in [
-        ([for_compose; 2], true),
-        ([for_swarm; 2], false),
-        ([for_swarm, for_compose], false),
-        ([for_compose, for_swarm], true),
+fn replicas_share_a_volume_unless_the_file_contradicts_that() {
+    for (keys, want) in [
+        ("deploy: {replicas: 3}", Ok(true)),
+        ("scale: 3, restart: always", Ok(true)),
+        (
+            "deploy: {replicas: 3, labels: {shoal.standby: 1m}}",
+            Ok(true),
+        ),
+        (
+            "deploy: {replicas: 3, placement: {constraints: [node.hostname!=x]}}",
+            Ok(true),
+        ),
+        (
+            "deploy: {replicas: 3, placement: {max_replicas_per_node: 3}}",
+            Ok(true),
+        ),
+        (
+            "deploy: {replicas: 3, placement: {max_replicas_per_node: 1}}",
+            Err("max_replicas_per_node"),
+        ),
+        (
+            "deploy: {replicas: 3, placement: {preferences: [spread: node.labels.a]}}",
+            Err("preference"),
+        ),
+        (
+            "scale: 2, ports: [{target: 1, published: 1, mode: host}]",
+            Err("mode: host"),
+        ),
+        ("scale: 2, network_mode: host", Err("network_mode: host")),
+        (
+            "deploy: {replicas: 3, placement: {max_replicas_per_node: 1}, labels: {shoal.volumes: per-replica}}",
+            Ok(false),
+        ),
     ] {
-        let mut fixture = Fixture::new();
-        for file in files {
-            fixture.deploy(file);
+        match (Fixture::upgraded().plan(&with_volume(keys)), want) {
+            (Ok(plan), Ok(shares)) => {
+                assert_eq!(plan.services[0].spec.shares_volumes(), shares, "{keys}");
+                assert_eq!(plan.implied_sharing.contains("s_a"), shares, "{keys}");
+                assert_eq!(plan.warnings, [""; 0], "{keys}");
+            }
+            (Err(refusal), Err(text)) => assert!(refusal.contains(text), "{keys}: {refusal}"),
+            (got, want) => panic!("{keys}: {got:?} instead of {want:?}"),
         }
-        assert_eq!(
-            fixture.cluster.services["s_a"].spec.shares_volumes(),
-            want,
-            "{files:?}"
-        );
     }
 }
 
 #[test]
-fn replicas_that_began_on_the_only_node_keep_sharing_their_volume_when_the_cluster_grows() {
-    let file =
-        "services: {a: {image: i, volumes: ['v:/v'], deploy: {replicas: 3}}}\nvolumes: {v: }";
-    let mut fixture = Fixture::new();
-    let second = fixture.cluster.nodes.pop().unwrap();
-    assert_eq!(fixture.plan(file).unwrap().warnings, [""; 0]);
-    fixture.deploy(file);
-
-    fixture.cluster.nodes.push(second);
-    fixture.deploy(&file.replace("replicas: 3", "replicas: 4"));
-    assert!(fixture.cluster.services["s_a"].spec.shares_volumes());
-}
-
-#[test]
-fn the_plan_warns_whenever_replicas_may_see_different_files() {
-    let file = |deploy: &str| {
-        format!(
-            "services: {{a: {{image: i, volumes: ['v:/v'], deploy: {{{deploy}}}}}}}\nvolumes: {{v: }}"
-        )
-    };
-    for (deploy, holders, want) in [
-        ("replicas: 3", "n1", None),
-        ("replicas: 2", "n1 n2", None),
-        ("replicas: 4", "n1", Some("each get a separate volume s_v")),
-        (
-            "replicas: 4, labels: {shoal.volumes: per-replica}",
-            "n1",
-            None,
-        ),
-        ("replicas: 3, labels: {shoal.volumes: shared}", "n1", None),
-        (
-            "replicas: 3, labels: {shoal.volumes: shared}",
-            "n1 n2",
-            Some("already have separate volumes s_v"),
-        ),
+fn replicas_that_have_separate_volumes_keep_them_only_by_a_label() {
+    for (labels, holders, is_refused) in [
+        ("", "n1", true),
+        ("", "n1 n2", true),
+        ("shoal.volumes: per-replica", "n1 n2", false),
+        ("shoal.volumes: shared", "n1", false),
+        ("shoal.volumes: shared", "n1 n2", true),
     ] {
-        let mut fixture = Fixture::new();
-        fixture.deploy(&file("replicas: 3"));
-        let holders = holders.split(' ').map(str::to_owned).collect();
-        fixture.cluster.volumes.insert("s_v".to_owned(), holders);
+        let mut fixture = Fixture::upgraded();
+        fixture.deploy(&with_volume("scale: 3"));
+        let deployed = fixture.cluster.services.get_mut("s_a").unwrap();
+        deployed.spec.labels.remove("shoal.volumes");
+        fixture.cluster.known_volumes =
+            Vec::from_iter(holders.split(' ').map(|node| KnownVolume {
+                name: "s_v".to_owned(),
+                node_id: node.to_owned(),
+                ..KnownVolume::default()
+            }));
 
-        let warnings = fixture.plan(&file(deploy)).unwrap().warnings;
-        match want {
-            Some(text) => assert!(warnings.concat().contains(text), "{deploy}: {warnings:?}"),
-            None => assert_eq!(warnings, [""; 0], "{deploy}"),
-        }
+        let plan = fixture.plan(&with_volume(&format!(
+            "scale: 3, deploy: {{labels: {{{labels}}}}}"
+        )));
+        let names_line = plan.is_err_and(|refusal| refusal.contains("shoal.volumes: per-replica"));
+        assert_eq!(names_line, is_refused, "{labels} on {holders}");
     }
 }
 
 #[test]
 fn the_plan_names_a_device_or_label_that_no_node_has() {
-    let refusal = Fixture::new()
+    let refusal = Fixture::upgraded()
         .plan(&file(&["/dev/dri:/dev/dri"]))
         .err()
         .unwrap();
@@ -176,7 +179,7 @@ fn the_plan_names_a_device_or_label_that_no_node_has() {
         refusal.contains("/dev/dri in s_a: no node has it"),
         "{refusal}"
     );
-    let plan = Fixture::new()
+    let plan = Fixture::upgraded()
         .plan("services: {a: {image: i, deploy: {placement: {constraints: [node.labels.a==b]}}}}");
     assert!(plan.unwrap().warnings[0].contains("no node satisfies node.labels.a==b"));
 }
@@ -191,11 +194,11 @@ fn the_names_by_which_data_are_found_never_change() {
 }
 
 #[test]
-fn another_client_finds_the_same_data() {
+fn another_client_finds_the_same_data_and_never_sends_its_own_unasked() {
     for is_on_node in [false, true] {
         for local in ["other", "pg/PG_VERSION", "pg/notes"] {
             for up in [vec!["n1", "n2"], vec!["n1"]] {
-                let mut fixture = Fixture::new();
+                let mut fixture = Fixture::upgraded();
                 fixture
                     .host_paths
                     .extend(is_on_node.then(|| ("n2".to_owned(), fixture.path("pg"))));
@@ -203,11 +206,13 @@ fn another_client_finds_the_same_data() {
                 fixture.project = tempfile::tempdir().unwrap();
                 fixture.write(local, "of a developer");
                 fixture.up = up;
-                assert_eq!(
-                    fixture.deploy(&file(&["./pg:/pg"])),
-                    [""; 0],
-                    "{is_on_node}, {local}"
-                );
+                match fixture.plan(&file(&["./pg:/pg"])) {
+                    Ok(plan) => assert_eq!((local, plan.describe(false)), ("other", Vec::new())),
+                    Err(refusal) => assert!(
+                        local != "other" && refusal.contains("your files"),
+                        "{is_on_node}, {local}: {refusal}"
+                    ),
+                }
             }
         }
     }
@@ -216,7 +221,7 @@ fn another_client_finds_the_same_data() {
 #[test]
 fn a_directory_on_a_node_is_found_after_its_service_or_target_was_renamed() {
     for (mounts, service) in [(&["./pg:/new"][..], "s_a"), (&["", "./pg:/pg"], "s_b")] {
-        let mut fixture = Fixture::new();
+        let mut fixture = Fixture::upgraded();
         let path = fixture.path("pg");
         fixture.host_paths.push(("n2".to_owned(), path.clone()));
         fixture.deploy(&file(&["./pg:/pg"]));
@@ -237,7 +242,7 @@ fn a_directory_on_a_node_is_found_after_its_service_or_target_was_renamed() {
 #[test]
 fn a_bind_mount_of_an_older_version_stays_if_a_node_has_its_source() {
     for (nodes, want) in [(&["n2"][..], "bind /x"), (&[], "volume /x")] {
-        let mut fixture = Fixture::new();
+        let mut fixture = Fixture::upgraded();
         let up = std::mem::take(&mut fixture.up);
         fixture.deploy(&file(&["./x:/x"]));
         fixture.up = up;
@@ -252,7 +257,7 @@ fn a_bind_mount_of_an_older_version_stays_if_a_node_has_its_source() {
 
 #[test]
 fn services_that_share_storage_are_pinned_to_the_node_that_has_some() {
-    let mut fixture = Fixture::new();
+    let mut fixture = Fixture::upgraded();
     fixture
         .cluster
         .volumes
@@ -270,7 +275,7 @@ fn services_that_share_storage_are_pinned_to_the_node_that_has_some() {
 
 #[test]
 fn nested_directories_show_the_same_files_whichever_came_first() {
-    let mut fixture = Fixture::new();
+    let mut fixture = Fixture::upgraded();
     fixture.deploy(&file(&["./data/db:/db"]));
     fixture.deploy(&file(&["./data/db:/db", "./data:/all"]));
     assert_eq!(summary(&fixture, "s_b"), "volume /all, volume /all/db");
@@ -287,7 +292,7 @@ fn nested_directories_show_the_same_files_whichever_came_first() {
 #[test]
 fn a_directory_is_not_created_while_its_data_may_be_elsewhere() {
     let file = file(&["/nowhere/x:/x"]);
-    let mut fixture = Fixture::new();
+    let mut fixture = Fixture::upgraded();
     fixture.up = vec!["n2"];
     assert!(
         fixture
@@ -343,41 +348,32 @@ fn a_missing_path_that_nobody_writes_is_left_out_until_a_node_has_it() {
 }
 
 #[test]
-fn a_directory_that_was_empty_at_first_gets_later_settings_but_no_data() {
-    for (name, want) in [("config/app.conf", "merged"), ("config/app.db", "volume")] {
-        let file = file(&["./config:/config"]);
-        let mut fixture = Fixture::upgraded();
-        fixture.deploy(&file);
-        fixture.write(name, "text");
-        fixture.deploy(&file);
-
-        assert_eq!(storage(&fixture), want);
-        let container = &fixture.cluster.services["s_a"]
-            .spec
-            .task_template
-            .container_spec;
-        assert_eq!(container.mounts[0].source, object_name("s", "./config"));
-        assert_eq!(fixture.deploy(&file), [""; 0]);
-    }
-}
-
-#[test]
-fn the_first_files_of_a_directory_are_announced_and_its_last_are_removed() {
-    let file = file(&["./config:/config"]);
+fn a_directory_that_was_deployed_without_files_gets_them_only_with_rw() {
     let mut fixture = Fixture::upgraded();
-    fixture.deploy(&file);
+    let volume = object_name("s", "./config");
+    fixture.deploy(&file(&["./config:/config"]));
     fixture.write("config/app.conf", "text");
-    let warnings = fixture.plan(&file).unwrap().warnings;
-    assert!(
-        warnings.concat().contains("./config now has files"),
-        "{warnings:?}"
-    );
-    fixture.deploy(&file);
 
-    std::fs::remove_file(fixture.project.path().join("config/app.conf")).unwrap();
-    assert_ne!(fixture.deploy(&file), [""; 0]);
+    let refusal = fixture.plan(&file(&["./config:/config"])).unwrap_err();
+    let lines = format!("mount '{volume}:/config' instead, and add '{volume}: {{name: {volume}}}'");
+    assert!(
+        refusal.contains("add :rw") && refusal.contains(&lines),
+        "{refusal}"
+    );
+
+    fixture.deploy(&file(&["./config:/config:rw"]));
     assert_eq!(storage(&fixture), "merged");
-    assert_eq!(fixture.deploy(&file), [""; 0]);
+    let mounts = &fixture.cluster.services["s_a"]
+        .spec
+        .task_template
+        .container_spec
+        .mounts;
+    assert_eq!(mounts[0].source, volume);
+    assert_eq!(fixture.deploy(&file(&["./config:/config"])), [""; 0]);
+
+    std::fs::remove_file(fixture.path("config/app.conf")).unwrap();
+    assert_ne!(fixture.deploy(&file(&["./config:/config"])), [""; 0]);
+    assert_eq!(storage(&fixture), "merged");
 }
 
 #[test]
@@ -400,11 +396,8 @@ fn a_mount_of_the_engines_files_names_what_to_use_without_it() {
                 ..Plugin::default()
             }];
         }
-        let warnings = fixture.plan(&file(&[mount])).unwrap().warnings;
-        assert!(
-            matches!(&warnings[..], [only] if only.contains(want)),
-            "{warnings:?}"
-        );
+        let refusal = fixture.plan(&file(&[mount])).unwrap_err();
+        assert!(refusal.contains(want), "{refusal}");
     }
 }
 
@@ -419,7 +412,13 @@ fn files_that_cannot_be_sent_are_refused() {
             .contains("shoal volume restore s_large-")
     );
     fixture.write("key", "text");
-    fixture.deploy(&file(&["./key:/key, ./old:/x"]));
+    assert!(
+        fixture
+            .plan(&file(&["./key:/key"]))
+            .unwrap_err()
+            .contains("needs :ro")
+    );
+    fixture.deploy(&file(&["./key:/key:ro, ./old:/x"]));
     fixture.project = tempfile::tempdir().unwrap();
     assert!(
         fixture
@@ -453,7 +452,7 @@ fn storage(fixture: &Fixture) -> String {
     kinds.join(" ")
 }
 
-/// Returns the names and sizes in the only archive of `s_a`.
+/// Returns the names and sizes in the first archive of `s_a`.
 fn sent(fixture: &Fixture) -> Vec<(String, u64)> {
     let container = &fixture.cluster.services["s_a"]
         .spec
@@ -487,71 +486,32 @@ fn write_random(fixture: &Fixture, name: &str, bytes: usize) {
 }
 
 #[test]
-fn a_mount_without_ro_is_writable_and_the_plan_says_whether_writes_last() {
-    for (mounts, local, want, note) in [
-        (
-            &["./a.conf:/a"][..],
-            "a.conf",
-            "copy",
-            "do not persist: it counts as a single file",
-        ),
-        (
-            &["./a.conf:/a:rw"],
-            "a.conf",
-            "merged",
-            "writes to ./a.conf persist",
-        ),
-        (
-            &["./a.conf:/a", "./a.conf:/a"],
-            "a.conf",
-            "copy",
-            "do not persist",
-        ),
-        (&["./a.conf:/a:ro"], "a.conf", "secrets", ""),
-        (
-            &["./x:/etc/x"],
-            "x/a",
-            "copy",
-            "do not persist: it counts as settings by its target",
-        ),
-        (&["./x:/etc/x:rw"], "x/a", "merged", "writes to ./x persist"),
-        (
-            &["./x:/etc/x:ro", "./x:/etc/x"],
-            "x/a",
-            "merged",
-            "writes to ./x persist",
-        ),
-        (
-            &["./data:/var/www/html"],
-            "data/a.php",
-            "merged",
-            "your edits are merged",
-        ),
-        (
-            &["./config:/config"],
-            "config/a",
-            "merged",
-            "your edits are merged",
-        ),
-        (
-            &["./data:/x"],
-            "data/a",
-            "volume",
-            "your edits are not sent: it counts as data",
-        ),
-        (&["./x:/x"], "other", "volume", ""),
+fn a_mount_without_ro_keeps_its_writes_whatever_its_names() {
+    for (mounts, local, want) in [
+        (&["./a.conf:/a"][..], "a.conf", "merged"),
+        (&["./a.sqlite:/a"], "a.sqlite", "merged"),
+        (&["./a.conf:/a:ro"], "a.conf", "secrets"),
+        (&["./x:/etc/x"], "x/a", "merged"),
+        (&["./x:/usr/src/app/files"], "x/a", "merged"),
+        (&["./x:/etc/x:ro", "./x:/etc/x"], "x/a", "merged"),
+        (&["./data:/data"], "data/PG_VERSION", "merged"),
+        (&["./src:/app"], "src/debug.log", "merged"),
+        (&["./x/a:/a:ro", "./x:/x"], "x/a", "merged"),
+        (&["./x/a:/a:ro", "./x:/x, ./x/a:/x/a:ro"], "x/a", "secrets"),
     ] {
         let mut fixture = Fixture::upgraded();
         fixture.write(local, "text");
         let plan = fixture.plan(&file(mounts)).unwrap();
-        let notes = plan.notes.concat();
-        assert!(
-            notes.contains(note) && notes.is_empty() == note.is_empty(),
-            "{mounts:?}: {notes}"
-        );
+        let advises_ro = plan
+            .notes
+            .concat()
+            .contains("if they only read it, add :ro");
+        assert_eq!(advises_ro, want == "merged", "{mounts:?}");
         assert_eq!(plan.warnings, [""; 0], "{mounts:?}");
         fixture.apply(&plan);
         assert_eq!(storage(&fixture), want, "{mounts:?}");
+        let labels = &fixture.cluster.services["s_a"].spec.labels;
+        assert!(!labels.contains_key("shoal.on-node-loss"), "{mounts:?}");
 
         // Another checkout has other times.
         fixture.project = tempfile::tempdir().unwrap();
@@ -559,6 +519,9 @@ fn a_mount_without_ro_is_writable_and_the_plan_says_whether_writes_last() {
         let copy = std::fs::File::open(fixture.path(local)).unwrap();
         copy.set_modified(std::time::UNIX_EPOCH).unwrap();
         assert_eq!(fixture.deploy(&file(mounts)), [""; 0], "{mounts:?}");
+
+        fixture.write(local, "an edit");
+        assert_ne!(fixture.deploy(&file(mounts)), [""; 0], "{mounts:?}");
     }
 }
 
@@ -606,46 +569,32 @@ fn many_files_are_sent_as_archives() {
 }
 
 #[test]
-fn files_that_were_deployed_read_only_stay_so_until_the_file_asks_for_writes() {
-    for (mount, local, volumes) in [
-        ("./a:/a", "a", 0),
-        ("./x:/etc/x", "x/a", 0),
-        ("./x:/x", "x/a", 1),
-    ] {
-        let mut fixture = Fixture::new();
+fn files_that_are_deployed_without_a_volume_get_one_only_with_rw() {
+    for (mount, local) in [("./a:/a", "a"), ("./x:/etc/x", "x/a")] {
+        let mut fixture = Fixture::upgraded();
         fixture.write(local, "text");
-        let plan = fixture.plan(&file(&[mount])).unwrap();
-        assert!(
-            plan.warnings.concat().contains("writing needs shoal"),
-            "{plan:?}"
-        );
-        fixture.apply(&plan);
-        assert_eq!(fixture.cluster.volumes.len(), volumes);
+        fixture.deploy(&file(&[&format!("{mount}:ro")]));
 
-        fixture.cluster.level = Some(Level::CURRENT);
-        let plan = fixture.plan(&file(&[mount])).unwrap();
-        assert_eq!(plan.describe(false), [""; 0], "{mount}");
+        let refusal = fixture.plan(&file(&[mount])).unwrap_err();
         assert!(
-            plan.warnings.concat().contains("mount it with :rw"),
-            "{plan:?}"
+            refusal.contains(&format!("write '{mount}:ro'")),
+            "{refusal}"
         );
 
         let lines = fixture.deploy(&file(&[&format!("{mount}:rw")]));
         assert!(lines[0].starts_with("note: writes to"), "{lines:?}");
         assert_eq!(storage(&fixture), "merged");
-        assert_eq!(fixture.cluster.volumes.len(), 1, "{mount}");
     }
 }
 
 #[test]
 fn a_file_that_was_missing_at_first_arrives_later() {
-    for (mut fixture, want) in [(Fixture::new(), "secrets"), (Fixture::upgraded(), "copy")] {
-        let file = file(&["./app.conf:/etc/app.conf"]);
-        fixture.deploy(&file);
-        fixture.write("app.conf", "text");
-        fixture.deploy(&file);
-        assert_eq!(storage(&fixture), want);
-    }
+    let mut fixture = Fixture::upgraded();
+    let file = file(&["./app.conf:/etc/app.conf"]);
+    fixture.deploy(&file);
+    fixture.write("app.conf", "text");
+    fixture.deploy(&file);
+    assert_eq!(storage(&fixture), "merged");
 }
 
 #[test]
@@ -654,7 +603,7 @@ fn an_archive_has_only_the_mount_point_of_a_source_within_it() {
     fixture.write("app/a", "text");
     fixture.write("app/uploads/b", "data");
     fixture.deploy(&file(&["./app:/app", "./app/uploads:/uploads"]));
-    assert_eq!(storage(&fixture), "merged volume");
+    assert_eq!(storage(&fixture), "merged merged");
     let names = Vec::from_iter(sent(&fixture).into_iter().map(|(name, _)| name));
     assert_eq!(names, [".", "a", "uploads"]);
 }

@@ -18,7 +18,6 @@ use super::{
     Action, Plan, RecordChange, Removal, ServiceStep, checks, diff, exposed_secrets, guard,
     handover, migrations, old_migrations, release, versions, volumes,
 };
-use crate::commands::service::split_volume_warnings;
 use crate::commands::stack::binds::Translation;
 use crate::commands::stack::cluster::Cluster;
 use crate::commands::stack::release::Release;
@@ -55,6 +54,7 @@ pub(crate) fn plan(
         stack: stack.name.clone(),
         notes: binds.remarks.notes,
         storage: binds.created,
+        implied_sharing: binds.implied_sharing,
         ..Plan::default()
     };
 
@@ -126,30 +126,8 @@ fn check_spec(spec: &ServiceSpec, cluster: &Cluster, plan: &mut Plan) -> Result<
     let warnings = &mut plan.warnings;
     warnings.extend(labels::warnings(spec, None));
     warnings.extend(old.and_then(|old| node_loss_warning(spec, old)));
-    warnings.extend(split_volume_warnings(spec, old));
-    warnings.extend(old.and_then(|old| late_sharing_warning(spec, old, cluster)));
     warnings.extend(constraint_warning(spec, cluster));
     Ok(())
-}
-
-/// Returns a warning if replicas are to share a volume of which they already have several. The label moves no task.
-fn late_sharing_warning(
-    spec: &ServiceSpec,
-    old: &ServiceSpec,
-    cluster: &Cluster,
-) -> Option<String> {
-    if old.shares_volumes() || !spec.shares_volumes() || spec.tasks_at_once() <= Some(1) {
-        return None;
-    }
-
-    let volume = spec.written_volumes().find(|volume| {
-        let holders = cluster.volumes.get(*volume);
-        holders.is_some_and(|holders| holders.len() > 1)
-    })?;
-    Some(format!(
-        "replicas of {} already have separate volumes {volume}, which they keep; to share one, deploy with one replica first",
-        spec.name
-    ))
 }
 
 /// Adds the step for one service of the file. Returns its entry for the rollback record, if the file changes it.
@@ -364,6 +342,7 @@ fn service_step(mut service: StackService, cluster: &Cluster) -> ServiceStep {
         ..ServiceStep::default()
     };
     if let Some(running) = running {
+        handover::keep_hostname(&mut step.spec, &running.spec);
         // The file does not have this counter, and resetting it would replace the tasks.
         step.spec.task_template.force_update = running.spec.task_template.force_update;
         step.changes = diff::changes(&running.spec, &step.spec);

@@ -9,6 +9,7 @@ use shoal_protocol::Level;
 use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::ServiceSpec;
 use shoal_protocol::spec::data::{DataMount, Storage, Takeover, replaced};
+use shoal_protocol::spec::image_volumes::DATA_OF;
 use shoal_release::conflicts::{self, Deployed, is_stopped, overlap, route_names};
 use shoal_release::{Change, Removal, Step};
 
@@ -67,7 +68,7 @@ pub(super) fn order(
     });
     plan.pruned
         .retain(|removal| pruned.iter().any(|left| left.id == removal.id));
-    name_changed_hostnames(plan, cluster);
+    inherit_hostnames(plan, cluster);
     PlanError::ensure_none(errors)
 }
 
@@ -194,18 +195,17 @@ pub(super) fn name_abandoned_data(plan: &mut Plan, cluster: &Cluster) {
     plan.warnings.extend(warnings);
 }
 
-/// Warns about a new service that takes over the data of another. Programs such as RabbitMQ find theirs by host name.
-fn name_changed_hostnames(plan: &mut Plan, cluster: &Cluster) {
+/// Gives a new service the host name of the one whose data it takes over. Programs such as RabbitMQ find theirs by it.
+fn inherit_hostnames(plan: &mut Plan, cluster: &Cluster) {
     if !cluster.has_level(Level::STABLE_HOSTNAMES) {
         return;
     }
 
-    let has_default = |spec: &ServiceSpec| spec.task_template.container_spec.hostname.is_empty();
-    for step in plan
-        .services
-        .iter()
-        .filter(|step| step.action == Action::Create)
-    {
+    for step in &mut plan.services {
+        if step.action != Action::Create || !has_own_data(&step.spec) {
+            continue;
+        }
+
         let mut stopped = step
             .handover
             .stops
@@ -213,17 +213,33 @@ fn name_changed_hostnames(plan: &mut Plan, cluster: &Cluster) {
             .filter_map(|name| cluster.spec(name));
         let former =
             stopped.find(|former| overlap(&step.spec, former) || step.renamed_from == former.name);
-        if let Some(former) = former.filter(|former| has_default(former) && has_default(&step.spec))
-        {
-            plan.warnings.push(format!(
-                "{} gets the data of {} under another host name; if the program depends on that, as RabbitMQ does, \
-                 set 'hostname: {}'",
-                step.spec.name,
-                former.name,
-                former.stable_hostname(SlotName::Replica(1))
-            ));
+        if let Some(former) = former {
+            let hostname = match &former.task_template.container_spec.hostname {
+                hostname if hostname.is_empty() => former.stable_hostname(SlotName::Replica(1)),
+                hostname => hostname.clone(),
+            };
+            step.spec.task_template.container_spec.hostname = hostname;
         }
     }
+}
+
+/// Lets a service with data keep the host name that it is deployed with, unless its file has another.
+pub(super) fn keep_hostname(spec: &mut ServiceSpec, running: &ServiceSpec) {
+    if has_own_data(spec) {
+        let deployed = &running.task_template.container_spec.hostname;
+        spec.task_template
+            .container_spec
+            .hostname
+            .clone_from(deployed);
+    }
+}
+
+/// Returns true for a single replica that keeps data, and whose file does not name its host.
+fn has_own_data(spec: &ServiceSpec) -> bool {
+    let has_data = spec.data_mounts().next().is_some() || spec.labels.contains_key(DATA_OF);
+    has_data
+        && spec.tasks_at_once().is_some_and(|tasks| tasks <= 1)
+        && spec.task_template.container_spec.hostname.is_empty()
 }
 
 /// Lists the storage of a service that no service of the plan mounts. For a renamed service, the daemon does that.

@@ -39,8 +39,9 @@ fn a_renamed_service_stops_its_former_name_and_a_rollback_returns() {
         ["stop service s_db", "create service s_pg from pg"]
     );
     assert_eq!(plan.services[0].spec.labels[REPLACES], "s_db");
-    assert!(plan.warnings[0].ends_with("set 'hostname: s-db-1'"));
-    assert!(plan.warnings[1].starts_with("s_db has left the file and is stopped before s_pg"));
+    let container = &plan.services[0].spec.task_template.container_spec;
+    assert_eq!(container.hostname, "s-db-1");
+    assert!(plan.warnings[0].starts_with("s_db has left the file and is stopped before s_pg"));
 
     fixture.deploy(&renamed);
     let again = fixture.plan(&renamed).unwrap();

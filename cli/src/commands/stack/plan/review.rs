@@ -14,12 +14,23 @@ use crate::commands::stack::cluster::Cluster;
 /// What the user has to decide about data that services would no longer see, or would write to concurrently.
 #[derive(Debug, Default)]
 pub(crate) struct Question {
-    /// The changes of storage, and the added writers. They are among the warnings of the plan too.
+    /// The changes of storage. They are among the warnings of the plan too.
     pub(crate) changes: Vec<String>,
     /// The changes of storage for which there is no copy.
     pub(crate) uncopied: Vec<String>,
     /// The services whose data `--migrate-data` would migrate.
     pub(crate) migratable: BTreeSet<String>,
+    /// The storage that would get a further writer. Only a label in the file answers these.
+    pub(crate) added_writers: Vec<String>,
+}
+
+impl Plan {
+    /// Adds a change of storage for which there is no copy.
+    pub(crate) fn ask_without_copy(&mut self, message: String) {
+        self.question.uncopied.push(message.clone());
+        self.question.changes.push(message.clone());
+        self.warnings.push(message);
+    }
 }
 
 /// Returns the writes of a plan, in the order in which they are executed.
@@ -74,6 +85,7 @@ pub(crate) fn request(plan: &Plan, cluster: &Cluster) -> PlanRequest {
                 spec: Some(step.spec.clone()),
                 renamed_from: step.renamed_from.clone(),
                 is_interim: false,
+                implies_sharing: plan.implied_sharing.contains(&step.spec.name),
             });
         }
     }
@@ -107,7 +119,7 @@ pub(crate) fn apply(
     plan.is_reviewed = true;
     plan.warnings.extend(review.warnings);
     plan.warnings.extend(review.added_writers.clone());
-    plan.question.changes.extend(review.added_writers);
+    plan.question.added_writers = review.added_writers;
     for change in review.storage_changes {
         add_change(plan, change, migrates, cluster);
     }
@@ -120,19 +132,18 @@ fn add_change(plan: &mut Plan, change: StorageChange, migrates: bool, cluster: &
         return;
     };
 
-    // A volume that gets the client's files already has its node and its content.
+    // A volume that gets the client's files has its content from them.
     let copy = change.copy.filter(|copy| {
-        let mut filled = plan.storage.iter().filter(|new| !new.nodes.is_empty());
-        filled.all(|new| new.volume.as_ref() != Some(&copy.volume))
+        let mut merged = plan.storage.iter().filter(|new| new.is_merged);
+        merged.all(|new| new.volume.as_ref() != Some(&copy.volume))
     });
     let copy = match copy {
         Some(copy) if migrates => copy,
+        None if !plan.services[index].could_inherit => {
+            return plan.ask_without_copy(change.message);
+        }
         Some(_) | None => {
-            if copy.is_some() || plan.services[index].could_inherit {
-                plan.question.migratable.insert(change.service);
-            } else {
-                plan.question.uncopied.push(change.message.clone());
-            }
+            plan.question.migratable.insert(change.service);
             plan.question.changes.push(change.message.clone());
             plan.warnings.push(change.message);
             return;

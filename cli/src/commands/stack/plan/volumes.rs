@@ -49,9 +49,10 @@ pub(super) fn check_external(plan: &Plan, cluster: &Cluster) -> Result<(), PlanE
     PlanError::ensure_none(errors)
 }
 
-/// Warns about each service that will wait for its data, start without it, or lose its standby. A standby that was
-/// added by `service update` is not in the file.
+/// Warns about each service that will wait for its data or lose its standby, and asks about each that would start
+/// without its data. A standby that was added by `service update` is not in the file.
 pub(super) fn warn(plan: &mut Plan, cluster: &Cluster) {
+    let mut left_behind = Vec::new();
     for spec in plan.services.iter().map(|step| &step.spec) {
         let name = &spec.name;
         for volume in &cluster.known_volumes {
@@ -65,7 +66,7 @@ pub(super) fn warn(plan: &mut Plan, cluster: &Cluster) {
             }
         }
 
-        plan.warnings.extend(former_image_volumes(spec, cluster));
+        left_behind.extend(former_image_volumes(spec, cluster));
 
         let had_standby = cluster.spec(name).and_then(ServiceSpec::standby).is_some();
         if had_standby && spec.standby().is_none() {
@@ -75,9 +76,13 @@ pub(super) fn warn(plan: &mut Plan, cluster: &Cluster) {
             ));
         }
     }
+
+    for message in left_behind {
+        plan.ask_without_copy(message);
+    }
 }
 
-/// Returns a warning if a new service does not get the volumes that a removed one of its name has kept for its image.
+/// Describes a new service that does not get the volumes that a removed one of its name has kept for its image.
 fn former_image_volumes(spec: &ServiceSpec, cluster: &Cluster) -> Option<String> {
     let name = &spec.name;
     if cluster.spec(name).is_some() || spec.labels.contains_key(DATA_OF) {
@@ -86,7 +91,10 @@ fn former_image_volumes(spec: &ServiceSpec, cluster: &Cluster) -> Option<String>
 
     let mut left = Vec::new();
     for volume in &cluster.known_volumes {
-        if volume.mounted_by.is_empty() && is_image_volume_of(name, &volume.name) {
+        if volume.mounted_by.is_empty()
+            && !volume.is_unwritten
+            && is_image_volume_of(name, &volume.name)
+        {
             left.push(format!("{} on {}", volume.name, volume.hostname));
         }
     }
@@ -183,9 +191,9 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_is_not_copied_again_while_the_node_of_its_volume_is_away() {
+    fn a_directory_is_not_created_again_while_the_node_of_its_volume_is_away() {
         let file = "services: {db: {image: i, volumes: ['./data:/data']}}";
-        let mut fixture = Fixture::new();
+        let mut fixture = Fixture::upgraded();
         fixture.write("data/table", "seed");
         let first = fixture.plan(file).unwrap();
         lose_node(&mut fixture, first.storage[0].volume.as_ref().unwrap());

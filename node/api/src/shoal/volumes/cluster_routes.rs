@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
-use axum::body::Body;
+use axum::body::{Body, Bytes};
 use axum::extract::{Path, Query, Request, State};
 use axum::http::{StatusCode, Uri, header};
 use axum::middleware::Next;
@@ -157,6 +157,17 @@ pub(super) async fn clone(
     let source: CopySource = query::json_body(&body)?;
     let moves = api.backend.volume_moves().await?;
     Ok(progress_response(moves.clone_files(&name, &source).await?))
+}
+
+/// `POST /shoal/volumes/{name}/conflicts?node=NODE`: returns the first paths of a volume that both a task and the archive
+/// of sent files in the body change.
+pub(super) async fn conflicts(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+    archive: Bytes,
+) -> Result<Json<Vec<String>>, ApiError> {
+    let moves = api.backend.volume_moves().await?;
+    Ok(Json(moves.conflicts(&name, archive).await?))
 }
 
 /// `POST /shoal/volumes/{name}/copy?node=NODE`: copies a volume within its node for a backup. Its containers are

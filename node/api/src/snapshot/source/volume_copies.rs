@@ -3,9 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use shoal_control::storage::data::usage::Usage;
+use shoal_control::storage::data;
 use shoal_protocol::spec::data_class::DataClass;
-use shoal_protocol::spec::image_volumes;
 use shoal_protocol::spec::node_loss::{TIMEOUT_WITH_DATA, has_policy};
 use shoal_protocol::spec::{ModeKind, OnNodeLoss, ServiceSpec};
 use shoal_protocol::value::SlotTask;
@@ -22,17 +21,14 @@ pub(super) type Copies<'a> = BTreeMap<NodeId, BTreeSet<&'a str>>;
 impl Source<'_> {
     /// Returns the volumes that exist on several nodes, although a service writes to them as one shared volume.
     pub(super) fn copies(&self) -> BTreeMap<&str, Copies<'_>> {
-        let specs = self
-            .store
-            .services()
-            .map(|(_, _, spec)| spec)
-            .filter(|spec| spec.shares_volumes() && !is_cache(spec));
-        let written = specs
-            .flat_map(ServiceSpec::common_mounts)
-            .filter(|mount| !mount.read_only);
-        let mut copies: BTreeMap<&str, Copies<'_>> = written
-            .map(|mount| (&*mount.source, Copies::new()))
-            .collect();
+        let mut copies: BTreeMap<&str, Copies<'_>> = BTreeMap::new();
+        for (id, _, spec) in self.store.services() {
+            if spec.shares_volumes() && !is_cache(spec) {
+                let of_image = data::image_volumes(self.store, (id, spec)).into_keys();
+                let written = spec.written_volumes().chain(of_image);
+                copies.extend(written.map(|name| (name, Copies::new())));
+            }
+        }
 
         for (id, _, _) in self.store.nodes() {
             let Some(status) = self.store.node_status(id) else {
@@ -41,7 +37,10 @@ impl Source<'_> {
             for (name, destination) in &status.volumes {
                 // Skip a volume that is moving away, as it is briefly on two nodes.
                 let is_moving_away = destination.is_some_and(|to| to != id);
-                if !is_moving_away && let Some(nodes) = copies.get_mut(name.as_str()) {
+                if !is_moving_away
+                    && !status.is_unwritten(name)
+                    && let Some(nodes) = copies.get_mut(name.as_str())
+                {
                     nodes.insert(id, BTreeSet::new());
                 }
             }
@@ -51,8 +50,13 @@ impl Source<'_> {
         copies.retain(|name, nodes| nodes.len() > 1 && !self.has_standby(name));
 
         for (id, _, spec) in self.store.services() {
-            for mount in spec.common_mounts() {
-                let Some(nodes) = copies.get_mut(&*mount.source) else {
+            let of_image = data::image_volumes(self.store, (id, spec)).into_keys();
+            for name in spec
+                .common_mounts()
+                .map(|mount| &*mount.source)
+                .chain(of_image)
+            {
+                let Some(nodes) = copies.get_mut(name) else {
                     continue;
                 };
                 for node in self.desired_tasks(id).filter_map(|task| task.node) {
@@ -104,7 +108,6 @@ impl Source<'_> {
             .map(|(name, nodes)| self.copies_note(name, nodes))
             .collect();
         notes.extend(self.data_loss_note());
-        notes.extend(self.image_volumes_note());
         notes
     }
 
@@ -124,35 +127,6 @@ impl Source<'_> {
             "several nodes have a volume {name}, each with files of its own: {}",
             locations.join(", ")
         )
-    }
-
-    /// Lists the volumes that services keep for their image, and would leave behind with their node.
-    fn image_volumes_note(&self) -> Option<String> {
-        let usage = Usage::new(self.store);
-        let mut kept = Vec::new();
-        for node in self.store.listed() {
-            let status = self.store.node_status(node);
-            for volume in status.iter().flat_map(|status| status.volumes.keys()) {
-                if image_volumes::keeper(volume).is_some()
-                    && self.store.volume(volume).is_none()
-                    && !usage.services(node, volume).is_empty()
-                {
-                    kept.push(format!("{volume} on {}", self.hostname(node)));
-                }
-            }
-        }
-        if kept.is_empty() {
-            return None;
-        }
-
-        kept.sort();
-        let more = and_more(kept.len());
-        kept.truncate(LISTED_MAX);
-        Some(format!(
-            "only their images declare these volumes, so their services start without them on another node: \
-             {}{more}; if one holds data, mount a named volume there and deploy with --migrate-data",
-            kept.join(", ")
-        ))
     }
 
     /// Lists the services that would start without their data, in a cluster whose operator has chosen no rule yet.

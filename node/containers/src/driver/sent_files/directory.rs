@@ -59,6 +59,11 @@ impl Directory {
         Ok(Dir::read_from(&self.0)?.nth(2).is_none())
     }
 
+    /// Returns the number of entries, counting no further than `limit`.
+    pub(super) fn count(&self, limit: usize) -> io::Result<usize> {
+        Ok(Dir::read_from(&self.0)?.skip(2).take(limit).count())
+    }
+
     pub(super) fn access(&self) -> io::Result<Access> {
         Ok(Access::from(&fstat(&self.0)?))
     }

@@ -2,7 +2,7 @@
 //!
 //! A record in the directory lists the contents of the previous archive. Only the differences between the two archives
 //! are applied, so a file that a container has changed stays as it is until the user edits the same file. Even then it
-//! is set aside, never overwritten or removed. The record is written last, so the next merge completes an interrupted
+//! is set aside, never overwritten or removed; a plan asks for those [conflicts](super::conflicts) beforehand. The record is written last, so the next merge completes an interrupted
 //! one.
 
 use std::collections::BTreeMap;
@@ -19,23 +19,23 @@ use tar::EntryType;
 use super::directory::{Access, Directory};
 
 /// File name of the record. It is stored in the volume, so it follows the volume through moves, copies and restores.
-const RECORD: &str = ".shoal-sent";
+pub(super) const RECORD: &str = ".shoal-sent";
 /// Maximum size of a record, which containers can replace. A larger one is treated as missing.
 const RECORD_BYTES_MAX: u64 = 16 << 20;
 /// Maximum total size of an archive's headers, in addition to the limit on its files.
 const HEADER_BYTES_MAX: u64 = 64 << 20;
 /// The entry of the directory itself.
-const ROOT: &str = ".";
+pub(super) const ROOT: &str = ".";
 /// An entry of each record that [`withdraw`] may act on. Versions before 0.7 skip it, as it is no path. They left the
 /// files of an emptied directory in place, and a service may have come to rely on them.
 const WITHDRAWABLE: &str = "/";
 
 /// The entries of an archive by path.
-type Listing = BTreeMap<String, Entry>;
+pub(super) type Listing = BTreeMap<String, Entry>;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-enum Entry {
+pub(super) enum Entry {
     Directory,
     File {
         bytes: u64,
@@ -103,7 +103,7 @@ pub(super) fn withdraw(path: &Path) -> io::Result<()> {
 }
 
 /// Returns the entries of the previous archive, and whether the record has [`WITHDRAWABLE`].
-fn read_record(root: &Directory) -> io::Result<(Listing, bool)> {
+pub(super) fn read_record(root: &Directory) -> io::Result<(Listing, bool)> {
     let mut record = Vec::new();
     if let Some(file) = root.file(RECORD)? {
         file.take(RECORD_BYTES_MAX).read_to_end(&mut record)?;
@@ -124,7 +124,7 @@ fn open(archive: &[u8]) -> tar::Archive<impl Read> {
 }
 
 /// Checks an archive and lists its entries.
-fn list(archive: &[u8]) -> io::Result<Listing> {
+pub(super) fn list(archive: &[u8]) -> io::Result<Listing> {
     let mut listing = Listing::new();
     for item in open(archive).entries()? {
         let mut item = item?;
@@ -177,7 +177,7 @@ fn remove_deleted(root: &Directory, old: &Listing, new: &Listing) -> io::Result<
     Ok(())
 }
 
-fn is_below_mount_point(path: &str, listing: &Listing) -> bool {
+pub(super) fn is_below_mount_point(path: &str, listing: &Listing) -> bool {
     let mut parents = path.match_indices('/').map(|(end, _)| &path[..end]);
     parents.any(|parent| listing.get(parent) == Some(&Entry::MountPoint))
 }
@@ -285,21 +285,33 @@ fn prepare_overwrite(
         return Ok(None);
     };
 
-    let is_file = FileType::from_raw_mode(status.st_mode) == FileType::RegularFile;
-    let mut is_expendable = is_file && status.st_size == 0;
-    if let Some(old) = old {
-        is_expendable = is_expendable || has_content(parent, name, old)?;
-    }
-    is_expendable = is_expendable || has_content(parent, name, new)?;
-
-    if !is_expendable {
+    if !is_expendable(parent, name, &status, old.into_iter().chain([new]))? {
         parent.set_aside(name)?;
     }
     Ok(Some(status))
 }
 
+/// Reports whether the entry at `name` is an empty file, or has the content of one of the `sent` entries.
+pub(super) fn is_expendable<'a>(
+    parent: &Directory,
+    name: &str,
+    status: &Stat,
+    sent: impl IntoIterator<Item = &'a Entry>,
+) -> io::Result<bool> {
+    if FileType::from_raw_mode(status.st_mode) == FileType::RegularFile && status.st_size == 0 {
+        return Ok(true);
+    }
+
+    for entry in sent {
+        if has_content(parent, name, entry)? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
 /// Reports whether `name` is a file or link with the same content as `entry`.
-fn has_content(parent: &Directory, name: &str, entry: &Entry) -> io::Result<bool> {
+pub(super) fn has_content(parent: &Directory, name: &str, entry: &Entry) -> io::Result<bool> {
     match entry {
         Entry::File {
             bytes, sha256: sum, ..
@@ -313,7 +325,10 @@ fn has_content(parent: &Directory, name: &str, entry: &Entry) -> io::Result<bool
 }
 
 /// Returns the parent directory of a path and the path's last component; `None` if there is no such directory.
-fn find_parent<'a>(root: &Directory, path: &'a str) -> io::Result<Option<(Directory, &'a str)>> {
+pub(super) fn find_parent<'a>(
+    root: &Directory,
+    path: &'a str,
+) -> io::Result<Option<(Directory, &'a str)>> {
     let mut names = path.split('/');
     let last = names.next_back().unwrap_or_default();
 

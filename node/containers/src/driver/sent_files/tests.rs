@@ -162,3 +162,62 @@ fn a_copy_is_a_directory_or_a_file_and_goes_with_its_task() {
     clear(data_dir.path(), &[TaskId(2)].into());
     assert!(!directory.exists() && file.exists());
 }
+
+/// Returns a volume into which these entries were merged, after a program has run the script in it.
+fn volume_after(entries: &str, script: &str) -> tempfile::TempDir {
+    let volume = tempfile::tempdir().unwrap();
+    merge::into_volume(&archive(&format!(". {entries}")), volume.path()).unwrap();
+    let mut shell = std::process::Command::new("sh");
+    let status = shell.args(["-c", script]).current_dir(&volume).status();
+    assert!(status.unwrap().success(), "{script}");
+    volume
+}
+
+#[test]
+fn a_volume_is_unwritten_while_it_has_exactly_the_files_that_were_sent() {
+    for (script, want) in [
+        ("true", true),
+        ("chmod 600 a; touch d/b", true),
+        ("printf own >c; rm c", true),
+        ("printf 2 >a", false),
+        ("printf own >>d/b", false),
+        ("touch d/c", false),
+        ("touch inner/c", false),
+        ("mkdir e", false),
+        ("rm a", false),
+        ("mv a c", false),
+        ("ln -sf d link", false),
+        ("rm .shoal-sent", false),
+    ] {
+        let volume = volume_after("a=1 d/ d/b=1 link>a inner!", script);
+        assert_eq!(is_unwritten(volume.path()), want, "{script}");
+    }
+
+    let many = Vec::from_iter((0..300).map(|number| format!("f{number}=1")));
+    assert!(!is_unwritten(volume_after(&many.join(" "), "true").path()));
+}
+
+#[test]
+fn an_edit_conflicts_only_with_a_write_to_the_same_file() {
+    // The first archive, what a program does then, the second archive, and the conflicts.
+    for (first, script, second, want) in [
+        ("a=1 b=1", "printf own >c", "a=2", ""),
+        ("a=1 b=1", "printf own >b", "a=2 b=1", ""),
+        ("a=1 b=1", "printf 2 >a", "a=2 b=1", ""),
+        ("a=1 b=1", "rm a", "a=2 b=1", ""),
+        ("a=1 b=1", "printf own >a", "a=2 b=1", "a"),
+        ("a=1 b=1", "printf own >b", "a=1", "b"),
+        ("a=1", "printf own >b", "a=1 b=2", "b"),
+        ("a=1", "mkdir b; touch b/c", "a=1 b=2", "b"),
+        ("a=1 d/ d/b=1", "touch d/c", "a=1", ""),
+        ("a=1", "printf own >a; rm .shoal-sent", "a=1", "a"),
+        ("a=1 b=1", "true", "", ""),
+        ("a=1 b=1", "printf own >c", "", "a b"),
+    ] {
+        let volume = volume_after(first, script);
+        let before = listing(volume.path(), volume.path());
+        let found = conflicts(&archive(&format!(". {second}")), volume.path()).unwrap();
+        assert_eq!(found.join(" "), want, "{first}; {script}; {second}");
+        assert_eq!(listing(volume.path(), volume.path()), before);
+    }
+}

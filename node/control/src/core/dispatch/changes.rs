@@ -26,7 +26,7 @@ impl Control {
             {
                 self.traffic.mark_http_stale();
             }
-            self.volumes.mark(*key);
+            self.volumes.mark(*key, self.replica.store());
             self.fencing.mark(*key, self.me);
             self.provisional.mark_stale();
             if key.status_of().is_some_and(|node| node != self.me) {

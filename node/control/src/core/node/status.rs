@@ -91,6 +91,9 @@ impl LocalStatus {
         if level < Level::CDI_DEVICES {
             status.devices.clear();
         }
+        if level < Level::UNWRITTEN_VOLUMES {
+            status.unwritten_volumes.clear();
+        }
 
         if level >= Level::FITNESS {
             status.unfitness = self.fitness.unfitness().cloned();

@@ -8,8 +8,7 @@ use std::time::Duration;
 
 use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::OnNodeLoss;
-use shoal_protocol::spec::data_class::{DataClass, Event};
-use shoal_protocol::spec::node_loss::has_policy;
+use shoal_protocol::spec::data_class::DataClass;
 use shoal_protocol::value::{Slot, SlotTask, TaskReport};
 use shoal_protocol::{NodeId, Time, WallTime};
 
@@ -49,22 +48,16 @@ impl<'a> DataPlacement<'a, '_> {
         if let Some(node) = self.colocated_node(name)? {
             return Ok(Some(node));
         }
-        self.node_with_image_volumes(name, slot)
+        if let Some(node) = self.node_with_image_volumes(name, slot)? {
+            return Ok(Some(node));
+        }
+        Ok(self.node_with_sent_files(slot))
     }
 
     /// Returns the time until which the service waits for a lost node; `None` if it does not wait for it. `class` is
     /// that of the data there.
     pub(super) fn node_wait_deadline(&self, node: NodeId, class: DataClass) -> Option<Time> {
-        let node = self.cluster.nodes.get(&node)?;
-        let since = node.failed_since?;
-        // The task would leave a drained node anyway. A policy may be meant to prevent two writers, so it still applies.
-        if node.is_drained()
-            && class.moves_on(Event::Drain)
-            && !has_policy(&self.desired.spec.labels)
-        {
-            return None;
-        }
-
+        let since = self.cluster.nodes.get(&node)?.failed_since?;
         let until = match self.on_node_loss.timeout(class) {
             Some(timeout) => since + timeout,
             None => NEVER,

@@ -24,6 +24,8 @@ mod node_loss;
 mod releases;
 mod replacement;
 mod restarts;
+mod sent_files;
+mod shared_storage;
 mod spread;
 mod successors;
 mod updates;

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use shoal_protocol::record::SlotName;
-use shoal_protocol::spec::data_class::{DataClass, Event, Observed};
+use shoal_protocol::spec::data_class::{DataClass, Event};
 use shoal_protocol::spec::templates::volume_names;
 use shoal_protocol::spec::{OnNodeLoss, ServiceSpec, TaskTemplate, UpdateOrder, validate};
 use shoal_protocol::value::{Slot, SlotTask};
@@ -140,8 +140,7 @@ impl<'a> Original<'a> {
 
     /// Returns whether the task mounts data that a second instance could reach too, on its node or on a server.
     pub fn writes_data(&self) -> bool {
-        let declared = DataClass::of(&self.template.container_spec, Observed::default());
-        declared == DataClass::Shared
+        DataClass::declared(&self.template.container_spec) != DataClass::Stateless
             || self.class() == DataClass::Local
             || self.reads_recorded_volume()
     }
@@ -176,8 +175,11 @@ impl<'a> Original<'a> {
     }
 
     fn has_volume(&self, node: &Node, name: &str) -> bool {
-        // The inner `None` means that the volume is not being copied to any node.
-        let is_at_rest = node.volumes.get(name) == Some(&None);
+        // A volume has a destination while it is being copied.
+        let is_at_rest = match node.volumes.get(name) {
+            Some(destination) => destination.is_none(),
+            None => node.unwritten_volumes.contains(name),
+        };
         let is_primary = self
             .store
             .volume(name)

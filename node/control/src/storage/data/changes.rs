@@ -11,13 +11,14 @@ use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::data::{DataMount, Storage};
 use shoal_protocol::spec::image_volumes::{IMAGE_VOLUMES, KEEP, Owner, are_kept};
 use shoal_protocol::spec::mount::clean_path;
+use shoal_protocol::spec::node_loss::{ON_NODE_LOSS, WAIT};
 use shoal_protocol::spec::templates::expand_source;
 use shoal_protocol::spec::{Mount, ServiceSpec};
 
 use super::usage::Usage;
 use super::{
-    FIRST_SLOT, Service, StoredData, context, covering_mount, holders, image_volumes, mount_at,
-    of_service, unnamed_volumes, writers,
+    FIRST_SLOT, Service, StoredData, context, covering_mount, holders, keeps_data, mount_at,
+    of_service, unnamed_volumes,
 };
 use crate::scheduler::{Node, Request};
 use crate::state::store::Store;
@@ -37,48 +38,45 @@ pub fn compare(store: &Store, before: Service<'_>, after: Service<'_>) -> Vec<St
         .collect()
 }
 
-/// Returns a warning for each volume that a single replica's image declares and that would be empty in its next task.
-pub fn discarded_image_volumes(store: &Store, (id, after): Service<'_>) -> Vec<String> {
+/// Returns each unnamed volume of a single replica that would be empty in its next task.
+pub fn discarded_image_volumes(store: &Store, (id, after): Service<'_>) -> Vec<StorageChange> {
     let (Some(before), Some(mounted)) = (store.service_spec(id), unnamed_volumes(store, id)) else {
         return Vec::new();
     };
     // A user who has set the label has already decided whether to keep these volumes.
-    let has_chosen = before.labels.contains_key(IMAGE_VOLUMES);
-    if has_chosen || before.tasks_at_once() != Some(1) || before.mode.is_job() {
+    let is_discarded = after
+        .labels
+        .get(IMAGE_VOLUMES)
+        .is_some_and(|value| value != KEEP);
+    let has_chosen = before.labels.contains_key(IMAGE_VOLUMES) || is_discarded;
+    if before.tasks_at_once() != Some(1) || before.mode.is_job() {
         return Vec::new();
     }
     if after.as_shown().has_same_tasks(&before.as_shown()) {
         return Vec::new();
     }
 
-    let mut warnings = Vec::new();
+    let mut changes = Vec::new();
     for (target, volume) in mounted {
+        let is_unasked = match mount_at(before, target) {
+            None => !has_chosen,
+            // The file has an anonymous volume, which has been new with each task, and is now given a name.
+            Some(_) => mount_at(after, target).is_some_and(|mount| mount.storage().is_some()),
+        };
         // An empty name marks a volume that is removed with its task.
-        if volume.is_empty() && mount_at(before, target).is_none() {
-            warnings.push(format!(
-                "{}: its image declares a volume at {target}, and this update replaces that with an empty one; copy \
-                 its files out first if they matter, and mount a named volume or set the label {IMAGE_VOLUMES}={KEEP}",
-                after.name
-            ));
+        if volume.is_empty() && is_unasked {
+            changes.push(StorageChange {
+                service: after.name.clone(),
+                message: format!(
+                    "{}: {target} is a volume that ends with its task, so this update starts it empty; copy its \
+                     files out first if they matter, or set the label {IMAGE_VOLUMES}=discard",
+                    after.name
+                ),
+                copy: None,
+            });
         }
     }
-    warnings
-}
-
-/// Returns a warning if a single replica with image volumes is scaled up, since the new replicas do not see them.
-pub fn unshared_image_volumes(store: &Store, (id, after): Service<'_>) -> Option<String> {
-    let replicas = after.tasks_at_once().filter(|tasks| *tasks > 1)?;
-    let before = store.service_spec(id)?;
-    let volumes = image_volumes(store, (id, after));
-    if before.tasks_at_once() != Some(1) || volumes.is_empty() {
-        return None;
-    }
-
-    Some(format!(
-        "{}: only the first of its {replicas} replicas has the data in volume {}; the others start without it",
-        after.name,
-        Vec::from_iter(volumes.into_keys()).join(", ")
-    ))
+    changes
 }
 
 struct Comparison<'a> {
@@ -242,17 +240,22 @@ impl Comparison<'_> {
         let (_, after) = self.after;
         let old = self.describe(stored);
         match &stored.mount.storage {
-            Storage::HostPath(_) if writers::has_shared_storage(&after.labels) => None,
-            Storage::Volume(name) if after.shares_volumes() && !stored.is_of_image => {
-                Some(format!(
-                    "its constraints exclude the node with its data, which is in {old}; run 'shoal volume move {name} \
+            Storage::HostPath(_) if self.is_on_shared_storage() => None,
+            Storage::Volume(name) if after.shares_volumes() => Some(format!(
+                "its constraints exclude the node with its data, which is in {old}; run 'shoal volume move {name} \
                  NODE' to move the data"
-                ))
-            }
+            )),
             Storage::Volume(_) | Storage::HostPath(_) => Some(format!(
                 "its constraints move it to another node, where it starts without its data; the data stays in {old}"
             )),
         }
+    }
+
+    /// Returns true if the service's host paths are not on its node's disks, or if its policy says that nodes share them.
+    fn is_on_shared_storage(&self) -> bool {
+        let ((id, _), (_, after)) = (self.before, self.after);
+        let policy = after.labels.get(ON_NODE_LOSS);
+        !keeps_data(self.store, id) || policy.is_some_and(|policy| policy == WAIT)
     }
 
     /// Returns the copy that would bring the data into the new mount, if a simple one exists.

@@ -85,6 +85,7 @@ impl World {
                 .iter()
                 .map(|name| ((*name).to_owned(), None))
                 .collect(),
+            nonempty_image_volumes: volumes.iter().map(|name| (*name).to_owned()).collect(),
             ..NodeStatus::default()
         };
         self.put(Key::NodeStatus(NodeId(node)), &Value::NodeStatus(status));
@@ -364,17 +365,14 @@ fn a_change_of_the_writers_gets_an_accurate_warning() {
     let start_first = json!({"UpdateConfig": {"Order": "start-first"}});
     let mut shared = start_first.clone();
     merge(&mut shared, &json!({"Labels": {"shoal.volumes": "shared"}}));
-    let mut pinned = replicas(2);
-    merge(&mut pinned, &only_on("n2"));
+    let mut chosen = replicas(2);
+    merge(&mut chosen, &json!({"Labels": {"shoal.volumes": "shared"}}));
 
     for (more, expected) in [
         (start_first, Some("is updated stop-first")),
         (shared, None),
-        (
-            replicas(2),
-            Some("those on the same node write to it at once"),
-        ),
-        (pinned, Some("all of them write to it at once")),
+        (replicas(2), Some("had one writer of volume db")),
+        (chosen, None),
         (replicas(0), None),
     ] {
         let mut world = World::new();

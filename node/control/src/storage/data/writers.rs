@@ -1,67 +1,49 @@
-//! Decides whether a task and its successor may run concurrently, and when to warn that data gets a second writer.
+//! Decides whether a task and its successor may run concurrently, and which writes give data a second writer.
 //!
 //! The node enforces the rule when it starts a container: see [`crate::task::writers`]. The planner applies the same
 //! rule here, so that it stops the task that the node would wait for.
 
-use std::collections::BTreeMap;
-
 use shoal_protocol::TaskState;
-use shoal_protocol::labels::table;
-use shoal_protocol::spec::data::{DataMount, Storage, replaced};
+use shoal_protocol::spec::data::{DataMount, replaced};
 use shoal_protocol::spec::data_class::{DataClass, Event, Observed, Outcome};
-use shoal_protocol::spec::node_loss::{ON_NODE_LOSS, WAIT};
-use shoal_protocol::spec::volume_sharing::{SHARED, VOLUMES};
+use shoal_protocol::spec::image_volumes::IMAGE_VOLUMES;
+use shoal_protocol::spec::volume_sharing::{PER_REPLICA, SHARED, VOLUMES, label_value};
 use shoal_protocol::spec::{ServiceSpec, UpdateOrder, validate};
 
-use super::{Service, image_volumes, keeps_data};
-use crate::scheduler::{Node, Request};
+use super::{Service, holders, image_volumes, is_written, keeps_data};
 use crate::state::store::Store;
-
-/// Returns true if a service's labels declare that its host paths are on storage that several nodes mount.
-pub fn has_shared_storage(labels: &BTreeMap<String, String>) -> bool {
-    labels
-        .get(ON_NODE_LOSS)
-        .is_some_and(|policy| policy == WAIT)
-}
-
-/// Returns true if a mount is known to hold data. A host path may instead be a configuration file.
-pub fn holds_data(mount: &DataMount, labels: &BTreeMap<String, String>, keeps_data: bool) -> bool {
-    match mount.storage {
-        Storage::Volume(_) => true,
-        Storage::HostPath(_) => keeps_data || has_shared_storage(labels),
-    }
-}
 
 /// Returns true if a task has to exit before the next task of its slot starts, regardless of the update order.
 pub fn needs_stop_first(spec: &ServiceSpec, observed: Observed) -> bool {
-    let class = DataClass::of(&spec.task_template.container_spec, observed);
+    let sharing = spec.sharing();
+    let class = DataClass::of(&spec.task_template.container_spec, sharing, observed);
     if class.on(Event::Update) == Outcome::Overlap {
         return false;
     }
 
     // The user may have allowed several writers.
-    let sharing = spec.sharing();
-    let has_exclusive_mount = spec.data_mounts().any(|mount| {
-        holds_data(&mount, &spec.labels, observed.keeps_data)
-            && !sharing.allows(mount.storage.is_template())
-    });
+    let has_exclusive_mount = spec
+        .data_mounts()
+        .any(|mount| !sharing.allows(mount.storage.is_template()));
     // An image's volumes belong to one slot, so permission to share common storage does not cover them.
     has_exclusive_mount || observed.has_image_volumes && !sharing.allows(true)
 }
 
-/// Returns a warning for each storage to which a spec adds writers. `before` is the service's current spec, under its
-/// former name if it is being renamed.
+/// Describes each storage to which a spec adds writers, unless the user `has_chosen` how replicas share it. `before` is
+/// the service's current spec, under its former name if it is being renamed.
 pub fn added_writers(
     store: &Store,
     before: Option<Service<'_>>,
     after: Service<'_>,
+    has_chosen: bool,
 ) -> Vec<String> {
-    let mut warnings = match before {
-        Some(before) => more_replicas(store, before, after),
-        None => Vec::new(),
+    let mut added = match before {
+        Some((_, before)) if !has_chosen => more_replicas(store, before, after),
+        Some(_) | None => Vec::new(),
     };
-    warnings.extend(second_service(store, after));
-    warnings
+    added.extend(unshared_image_volumes(store, after));
+    added.extend(second_service(store, after));
+    added
 }
 
 /// Returns a warning if a service requests start-first updates but is updated stop-first.
@@ -91,8 +73,7 @@ pub fn overridden_order(store: &Store, service: Service<'_>) -> Option<String> {
     if spec.has_default_guard() {
         return Some(format!(
             "{name} is updated stop-first and without a guard, because it keeps a volume of its image; if that volume \
-             holds no data, set the label {}=discard",
-            table::IMAGE_VOLUMES.name
+             holds no data, set the label {IMAGE_VOLUMES}=discard"
         ));
     }
     Some(format!(
@@ -101,8 +82,27 @@ pub fn overridden_order(store: &Store, service: Service<'_>) -> Option<String> {
     ))
 }
 
-/// Warns when a service goes from one replica to several that mount the same storage.
-fn more_replicas(store: &Store, (former, before): Service<'_>, after: Service<'_>) -> Vec<String> {
+/// Describes a single replica with data in its image's volumes that is scaled up, as new replicas do not see that data.
+fn unshared_image_volumes(store: &Store, (id, after): Service<'_>) -> Option<String> {
+    let replicas = after.tasks_at_once().filter(|tasks| *tasks > 1)?;
+    let before = store.service_spec(id)?;
+    let mut volumes = image_volumes(store, (id, after));
+    volumes.retain(|name, _| is_written(store, name));
+
+    let is_intended = label_value(&after.labels) == Some(PER_REPLICA);
+    if before.tasks_at_once() != Some(1) || volumes.is_empty() || is_intended {
+        return None;
+    }
+    Some(format!(
+        "{}: only the first of its {replicas} replicas would have the data in volume {}; set the label \
+         {VOLUMES}={PER_REPLICA} if the others may start without it, or {IMAGE_VOLUMES}=discard if it is no data",
+        after.name,
+        Vec::from_iter(volumes.into_keys()).join(", ")
+    ))
+}
+
+/// Describes a service that goes from one replica to several that mount the same storage.
+fn more_replicas(store: &Store, before: &ServiceSpec, after: Service<'_>) -> Vec<String> {
     let (_, spec) = after;
     let Some(replicas @ 2..) = spec.tasks_at_once() else {
         return Vec::new();
@@ -115,21 +115,17 @@ fn more_replicas(store: &Store, (former, before): Service<'_>, after: Service<'_
 
     let mut warnings = Vec::new();
     for mount in spec.data_mounts() {
-        let is_common = !mount.storage.is_template()
-            && holds_data(&mount, &spec.labels, keeps_data(store, former));
-        if !is_common || !is_only_writer(store, before, &mount) {
+        if mount.storage.is_template()
+            || !holds_data(store, &mount)
+            || !is_only_writer(store, before, &mount)
+        {
             continue;
         }
 
-        let is_colocated = spec.shares_volumes() && matches!(mount.storage, Storage::Volume(_));
-        let outcome = if is_colocated || count_nodes(store, after) <= 1 {
-            "all of them write to it at once"
-        } else {
-            "those on the same node write to it at once, and those on other nodes do not see its data"
-        };
         warnings.push(format!(
-            "{} had one writer of {}, and gets {replicas} replicas: {outcome}. Two database servers on one directory \
-             corrupt it; keep one replica unless the application allows several writers",
+            "{} had one writer of {}, and gets {replicas} replicas. Two database servers on one directory corrupt it; \
+             keep one replica, or set the label {VOLUMES}={SHARED} if all may write to the same files, or \
+             {VOLUMES}={PER_REPLICA} if each node may have files of its own",
             spec.name, mount.storage
         ));
     }
@@ -148,16 +144,13 @@ fn is_only_writer(store: &Store, spec: &ServiceSpec, mount: &DataMount) -> bool 
     }
 }
 
-/// Returns the number of nodes that match a service's placement, whatever their health or free resources.
-fn count_nodes(store: &Store, (id, spec): Service<'_>) -> usize {
-    let request = Request::new(id, &spec.task_template, &[]);
-    let nodes = store.nodes().filter(|(node, _, settings)| {
-        request.matches_node(*node, &Node::new(settings, store.node_status(*node)))
-    });
-    nodes.count()
+/// Returns false for a volume of which nodes report that it holds only the files that were sent.
+fn holds_data(store: &Store, mount: &DataMount) -> bool {
+    let name = mount.storage.name();
+    holders(store, name).next().is_none() || is_written(store, name)
 }
 
-/// Warns when a service starts writing to storage that a running service has used exclusively.
+/// Describes a service that starts writing to storage that a running service has used exclusively.
 fn second_service(store: &Store, (id, spec): Service<'_>) -> Vec<String> {
     if spec.tasks_at_once() == Some(0) {
         return Vec::new();
@@ -176,10 +169,11 @@ fn second_service(store: &Store, (id, spec): Service<'_>) -> Vec<String> {
         // A service that replaces the other one waits for it to stop, so the two never write at once.
         let is_ordered = replaced(&spec.labels).contains(&theirs.name);
         let is_exclusive = !mount.storage.is_template() && !spec.may_share_with(theirs);
-        if is_exclusive && !is_ordered && writes_now(store, (other, theirs), &mount) {
+        let is_written = holds_data(store, &mount) && writes_now(store, (other, theirs), &mount);
+        if is_exclusive && !is_ordered && is_written {
             warnings.push(format!(
                 "{} becomes a second writer of {}, beside {}. Two database servers on one directory corrupt it; mount \
-                 it read-only unless the applications allow several writers",
+                 it read-only, or give it the label {VOLUMES}={SHARED} if both may write to the same files",
                 spec.name, mount.storage, theirs.name
             ));
         }
@@ -196,8 +190,7 @@ fn writes_now(store: &Store, (id, spec): Service<'_>, mount: &DataMount) -> bool
     let mut tasks = store.slots(id).flat_map(|(_, slot)| slot.current());
     tasks.any(|task| {
         let report = task.node.and_then(|node| store.report(node, task.id));
-        let is_writing =
-            report.is_some_and(|report| report.state == TaskState::Running && report.keeps_data);
+        let is_writing = report.is_some_and(|report| report.state == TaskState::Running);
         match store.template(id, task).map(validate::read_template) {
             Some(Ok(template)) if is_writing => {
                 let mut mounts = template.container_spec.data_mounts();

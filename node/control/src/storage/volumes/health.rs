@@ -17,8 +17,8 @@ use super::{
 };
 use crate::state::store::Store;
 use crate::status::findings::{EVENT, Findings, Problem, one_line};
+use crate::storage::data::is_unwritten;
 use crate::storage::data::usage::Usage;
-use crate::storage::data::{abandoned_volumes, is_abandoned};
 
 /// Upper bound on the volumes that one note lists.
 const LISTED_MAX: usize = 20;
@@ -50,8 +50,6 @@ pub fn check(facts: Facts<'_>, now: WallTime, findings: &mut Findings) -> Vec<St
 
     let promotions = recent_promotions(store, now).map(|event| event.message);
     findings.notes.extend(promotions.take(LISTED_MAX));
-    let abandoned = abandoned_volumes(store).into_iter().take(LISTED_MAX);
-    findings.notes.extend(abandoned.map(|event| event.message));
     findings.notes.extend(set_aside_note(store));
     findings.notes.extend(left_over_note(store));
     findings.notes.extend(single_copy_notes(store));
@@ -289,20 +287,13 @@ fn known_volume(store: &Store, usage: &Usage<'_>, node: NodeId, name: &str) -> K
         services.retain(|user| !users::binds(store, record, *user));
     }
 
-    let mut left_by = usage.left_by(node, name).unwrap_or_default();
-    if let [(id, spec)] = services[..]
-        && is_abandoned(store, id, node, name)
-    {
-        left_by = format!("service {}", spec.name);
-        services.clear();
-    }
-
     KnownVolume {
         name: name.to_owned(),
         node_id: node.to_string(),
         hostname: store.hostname_or_id(node),
         mounted_by: services.iter().map(|(_, spec)| spec.name.clone()).collect(),
-        left_by,
+        left_by: usage.left_by(node, name).unwrap_or_default(),
+        is_unwritten: is_unwritten(store, node, name),
         ..KnownVolume::default()
     }
 }

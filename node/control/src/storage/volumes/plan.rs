@@ -7,7 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use shoal_protocol::docker_api::age_text;
-use shoal_protocol::spec::image_volumes::are_kept;
+use shoal_protocol::spec::Mount;
+use shoal_protocol::spec::image_volumes::{are_kept, keeper};
 use shoal_protocol::spec::schedule::SCHEDULE;
 use shoal_protocol::spec::standby::StandbyPolicy;
 use shoal_protocol::volume::{Identity, StandbyCopy, VolumeRecord};
@@ -15,7 +16,7 @@ use shoal_protocol::{Level, NodeId, ServiceId, WallTime};
 
 use super::{Group, copy_on, is_on_primary, users};
 use crate::state::store::Store;
-use crate::storage::data::FIRST_SLOT;
+use crate::storage::data::{FIRST_SLOT, has_image_data};
 
 mod catch_up;
 
@@ -36,8 +37,8 @@ pub struct Plan {
     pub groups: Vec<(BTreeSet<String>, StandbyPolicy)>,
     /// The volumes that are promoted together. Their copies are always from the same point in time.
     pub parts: Vec<BTreeSet<String>>,
-    /// True if a service with a standby keeps the volumes of its image.
-    pub copies_image_volumes: bool,
+    /// True if the volume of an image may need a record: it holds files, or its service has a standby.
+    pub has_image_volumes: bool,
     /// The volumes that need an identity, so that they can get a record.
     pub unrecorded: BTreeSet<String>,
     /// For each service, the volumes that it may only use as their records specify.
@@ -50,6 +51,8 @@ pub struct Plan {
     pub still_readable: BTreeSet<String>,
     /// For each job with a schedule and each copy that it mounts, the age from which that copy is late.
     pub late_after: BTreeMap<(ServiceId, String), Duration>,
+    /// The volumes that services mount, and that each of these services has the sent files for.
+    pub sent: BTreeSet<String>,
     /// The cluster's level.
     pub level: Level,
 }
@@ -59,6 +62,8 @@ pub struct Plan {
 pub struct Inventory {
     /// The volumes that are kept for an image and hold a file.
     pub nonempty_image_volumes: BTreeSet<String>,
+    /// The volumes that hold nothing but the files that a client has sent.
+    pub unwritten_volumes: BTreeSet<String>,
     /// The volumes, each with its identity if it has one.
     pub volumes: BTreeMap<String, Option<Identity>>,
     /// The standby copies; `None` for one whose first replication cycle has not finished.
@@ -168,16 +173,23 @@ impl Plan {
         }
 
         let mut parts: Vec<BTreeSet<String>> = Vec::new();
-        let mut copies_image_volumes = false;
+        let mut has_image_volumes = store.listed().any(|node| has_image_data(store, node));
         for group in Group::promoted_together(store) {
             let mut services = group.services.iter();
-            copies_image_volumes |= services.any(|(_, spec)| are_kept(&spec.labels, FIRST_SLOT));
+            has_image_volumes |= services.any(|(_, spec)| are_kept(&spec.labels, FIRST_SLOT));
             parts.push(group.volumes.into_iter().map(str::to_owned).collect());
         }
 
         let mut bound: BTreeMap<ServiceId, BTreeSet<String>> = BTreeMap::new();
         let mut unrecorded = BTreeSet::new();
+        let mut sent = BTreeSet::new();
         for (name, users) in users::by_volume(store) {
+            let mut mounts = users.iter().flat_map(|(_, spec)| spec.common_mounts());
+            let is_sent = |mount: &Mount| mount.source != name || mount.archive().is_some();
+            if keeper(name).is_none() && mounts.all(is_sent) {
+                sent.insert(name.to_owned());
+            }
+
             for (service, spec) in users {
                 match records.get(name) {
                     Some(record) if users::binds(store, record, (service, spec)) => {
@@ -202,8 +214,9 @@ impl Plan {
             records,
             groups,
             parts,
-            copies_image_volumes,
+            has_image_volumes,
             unrecorded,
+            sent,
             bound,
             released,
             contested,

@@ -14,6 +14,7 @@ use super::{
     move_destination, probation, promotion, report, rival, standby_node,
 };
 use crate::state::store::Store;
+use crate::storage::data::{is_unwritten, is_written};
 
 /// The name of a volume, and what the services require of it.
 #[derive(Clone, Copy)]
@@ -93,7 +94,7 @@ fn next_record(facts: Facts<'_>, subject: Subject<'_>, now: WallTime) -> Option<
     if let Some(moved) = follow(store, record).or_else(|| overrule_stray(facts, record)) {
         return Some(moved);
     }
-    if is_given_up(facts, subject, record) {
+    if is_given_up(facts, subject, record) || is_needless(facts, subject, record) {
         return None;
     }
 
@@ -129,6 +130,7 @@ fn register(facts: Facts<'_>, subject: Subject<'_>) -> Option<VolumeRecord> {
 
     let candidates: Vec<NodeId> = holders(store, name)
         .filter(|node| used.is_empty() || used.contains(node))
+        .filter(|node| subject.group.is_some() || !is_unwritten(store, *node, name))
         .collect();
     // With several candidates it is unknown which one holds the data, so none gets the record.
     let [primary] = candidates[..] else {
@@ -244,6 +246,16 @@ fn namesakes(facts: Facts<'_>, subject: Subject<'_>, record: &VolumeRecord) -> B
             || report(store, *node, &record.name).is_some_and(|own| own.identity.is_some())
     });
     others
+}
+
+/// Returns true if a volume holds only sent files, which any node can unpack again. It may have seemed written while
+/// they were unpacked.
+fn is_needless(facts: Facts<'_>, subject: Subject<'_>, record: &VolumeRecord) -> bool {
+    let status = facts.store.node_status(record.primary);
+    let is_plain = subject.group.is_none() && record.standby.is_none() && record.chosen.is_none();
+    is_plain
+        && status.is_some_and(|status| status.unwritten_volumes.contains(&record.name))
+        && !is_written(facts.store, &record.name)
 }
 
 /// Returns true if the data is gone, and a user has chosen how to continue without it. Until then the record outlives

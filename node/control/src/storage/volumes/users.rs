@@ -19,16 +19,21 @@ const REMEMBERED_MAX: usize = 32;
 /// A service that mounts a volume.
 pub(super) type User<'a> = data::Service<'a>;
 
-/// Returns the volumes of a service that can have a record. Image volumes never block a task, so they get a record only
-/// if the service has a standby.
+/// Returns the volumes of a service that can have a record. An image's volume is among them once it holds files, or if
+/// the service has a standby.
 pub(super) fn volumes_of<'a>(store: &'a Store, user: User<'a>) -> BTreeSet<&'a str> {
     let (_, spec) = user;
     let mut names: BTreeSet<&str> = spec
         .common_mounts()
         .map(|mount| mount.source.as_str())
         .collect();
-    if store.level() >= Level::MOUNTED_DATA && spec.standby().is_some() {
-        names.extend(data::image_volumes(store, user).into_keys());
+    if store.level() >= Level::MOUNTED_DATA {
+        let of_image = data::image_volumes(store, user).into_keys();
+        names.extend(of_image.filter(|name| {
+            spec.standby().is_some()
+                || store.volume(name).is_some()
+                || data::is_written(store, name)
+        }));
     }
     names
 }

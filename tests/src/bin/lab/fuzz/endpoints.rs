@@ -154,6 +154,12 @@ pub const ENDPOINTS: &[Endpoint] = &[
         body: Body::Bytes(archive::any(random)),
         ..plain(VOLUMES)
     }),
+    node("POST", "/shoal/volumes/{name}/conflicts", |random| {
+        Content {
+            body: Body::Bytes(archive::any(random)),
+            ..plain(VOLUMES)
+        }
+    }),
     node("POST", "/shoal/volumes/{name}/move", |_| {
         body(VOLUMES, json!({"To": "self", "From": "a"}))
     }),

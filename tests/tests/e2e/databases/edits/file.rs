@@ -121,6 +121,17 @@ impl File {
         };
         let mode = if self.is_global {
             "mode: global".to_owned()
+        } else if self.replicas > 1 {
+            let sharing = match self.storage {
+                Storage::Named(_) | Storage::Relative => "shared",
+                Storage::PerSlot | Storage::Anonymous | Storage::OfImage | Storage::Host(_) => {
+                    "per-replica"
+                }
+            };
+            format!(
+                "replicas: {}\n      labels: {{shoal.volumes: {sharing}}}",
+                self.replicas
+            )
         } else {
             format!("replicas: {}", self.replicas)
         };

@@ -104,6 +104,9 @@ impl<'a> Operator<'a> {
             _ => {
                 let mut flags = vec!["--prune", "--migrate-data"];
                 flags.retain(|_| random.random_bool(0.5));
+                if !flags.contains(&"--migrate-data") && random.random_bool(0.7) {
+                    flags.push("--migrate-data=false");
+                }
                 Step::Deploy(self.file.edited(random), flags)
             }
         }
@@ -120,7 +123,7 @@ impl<'a> Operator<'a> {
         );
 
         // Whatever a user prunes afterwards, the directory has to stay.
-        self.shoal.ok(&["volume", "prune", "-f"])?;
+        self.shoal.ok(&["volume", "prune", "-af"])?;
         let visible = self.visible_rows().context(context.clone())?;
         let second_writers = self.take_second_writers()?;
         let has_replicas = before.replicas > 1 || self.file.replicas > 1;
@@ -138,6 +141,16 @@ impl<'a> Operator<'a> {
                 Outcome::NeverStored
             });
         };
+
+        let is_unasked =
+            matches!(step, Step::Deploy(_, flags) if !flags.contains(&"--migrate-data=false"));
+        // Only the deployment's end can tell that a new image declares no volume.
+        let has_other_image =
+            matches!(step, Step::Deploy(file, _) if file.declares_volume != before.declares_volume);
+        ensure!(
+            !is_unasked || has_other_image,
+            "{hidden} rows are out of view without the user's word, in {context}"
+        );
 
         let name = storage_name(&seen);
         let mut words = self
@@ -193,7 +206,8 @@ impl<'a> Operator<'a> {
                     // The operator undoes an edit that was refused, or with which the service could not start.
                     self.previous = None;
                     let mut flags = flags.clone();
-                    flags.retain(|flag| *flag != "--migrate-data");
+                    flags.retain(|flag| !flag.starts_with("--migrate-data"));
+                    flags.push("--migrate-data=false");
                     self.deploy(&current, &flags)?.success()?;
                 }
             }
@@ -204,7 +218,7 @@ impl<'a> Operator<'a> {
             Step::PruneWhileStopped => {
                 self.run(&["service", "scale", &format!("{service}=0")])?
                     .success()?;
-                self.run(&["volume", "prune", "-f"])?.success()?;
+                self.run(&["volume", "prune", "-af"])?.success()?;
                 let replicas = format!("{service}={}", self.file.replicas);
                 self.run(&["service", "scale", &replicas])?.success()?;
             }

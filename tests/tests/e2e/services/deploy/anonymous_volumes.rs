@@ -25,7 +25,7 @@ fn keep_data(lab: &Lab) -> Result<()> {
         laptop.deploy(&[])
     };
     let read = "ls /db /app/node_modules";
-    let kept = "/app/node_modules:\n\n/db:\nrows";
+    let kept = "/app/node_modules:\nold\n\n/db:\nrows";
     deploy("environment: [V=1]")?;
     laptop.expect("db", "touch /db/rows /app/node_modules/old", "")?;
     deploy("environment: [V=2]")?;

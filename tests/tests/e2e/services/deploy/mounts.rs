@@ -4,6 +4,7 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 
 use anyhow::{Result, ensure};
+use shoal_tests::http;
 use shoal_tests::lab::{Driver, Lab};
 use shoal_tests::wait::wait_until;
 
@@ -22,7 +23,7 @@ fn settings(lab: &Lab) -> Result<()> {
     let laptop = Laptop::new(lab, &load_busybox(lab)?)?;
     laptop.compose(
         "services:
-  web: {<<: *idle, scale: 2, secrets: [token], volumes: ['./site.key:/site.key', './conf:/srv/conf:ro']}
+  web: {<<: *idle, scale: 2, secrets: [token], volumes: ['./site.key:/site.key:ro', './conf:/srv/conf:ro']}
   other: {<<: *idle, volumes: ['./config:/config']}
 secrets: {token: {file: ./token}}",
     )?;
@@ -109,10 +110,17 @@ services:
 
     let second = Laptop::new(lab, &image)?;
     second.compose(&file)?;
-    second.write("data/db/table", "of a developer")?;
+    second.fail(&[], &["does not exist; restore it, or mount"])?;
+    second.write("uploads/a", "first ")?;
+    second.write("app.sqlite", "")?;
     let planned = second.deploy(&["--dry-run"])?;
     ensure!(planned == "nothing to change\n", "{planned}");
+
+    second.write("data/db/table", "of a developer")?;
+    second.fail(&[], &["move your files away"])?;
     shoal.ok(&["stack", "rm", "--detach=false", "app"])?;
+    second.fail(&[], &["would replace or remove table"])?;
+    fs::remove_dir_all(second.path("data"))?;
     second.deploy(&[])?;
     second.expect("reader.1", "cat /all/db/table", "orders")?;
     second.expect("reader.2", "cat /all/db/table", "orders")?;
@@ -127,6 +135,77 @@ services:
     let planned = first.deploy(&["--dry-run"])?;
     ensure!(planned == "nothing to change\n", "{planned}");
     Ok(())
+}
+
+/// Waits until the cluster knows whether a task has written to the only volume.
+fn wait_for_report(lab: &Lab, is_written: bool) -> Result<()> {
+    wait_until("the volume is reported", WAIT, || {
+        let known = http::unix(&lab.node(1).socket(), "GET", "/shoal/data", "", WAIT)?;
+        let known = String::from_utf8(known.body)?;
+        let is_recorded = known.contains(r#""Services":["app_web"]"#);
+        Ok(is_recorded == is_written && (is_written || known.contains("IsUnwritten")))
+    })?;
+    Ok(())
+}
+
+fn writes(lab: &Lab) -> Result<()> {
+    let shoal = lab.node(1).shoal();
+    let node = || {
+        let running = ["service", "ps", "-f", "desired-state=running", "app_web"];
+        let nodes = shoal.ok(&[&running[..], &["--format", "{{.Node}}"]].concat())?;
+        anyhow::Ok(nodes.trim().to_owned())
+    };
+    let laptop = Laptop::new(lab, &load_busybox(lab)?)?;
+    laptop.compose("services: {web: {<<: *idle, volumes: ['./conf:/etc/app']}}")?;
+    laptop.write("conf/a", "1")?;
+    laptop.write("conf/b", "1")?;
+    laptop.deploy(&[])?;
+
+    wait_for_report(lab, false)?;
+    let first = node()?;
+    shoal.ok(&["node", "update", "--availability", "drain", &first])?;
+    wait_until("it runs on the other node", WAIT, || {
+        laptop.expect("web", "cat /etc/app/a", "1")?;
+        Ok(!node()?.contains(&first))
+    })?;
+    shoal.ok(&["node", "update", "--availability", "active", &first])?;
+
+    laptop.expect("web", "printf own >/etc/app/b", "")?;
+    laptop.write("conf/a", "2")?;
+    laptop.deploy(&[])?;
+    laptop.expect("web", "cat /etc/app/a /etc/app/b", "2own")?;
+
+    wait_for_report(lab, true)?;
+    let second = node()?;
+    let drain = shoal.run(&["node", "update", "--availability", "drain", &second])?;
+    ensure!(
+        drain.stderr.contains("app_web.1 keeps running"),
+        "{drain:?}"
+    );
+    shoal.ok(&["node", "update", "--availability", "active", &second])?;
+
+    laptop.write("conf/b", "2")?;
+    for flags in [&[][..], &["--dry-run"]] {
+        laptop.fail(
+            flags,
+            &["would replace or remove b", "--migrate-data=false"],
+        )?;
+    }
+    laptop.expect("web", "cat /etc/app/b", "own")?;
+    laptop.deploy(&["--migrate-data=false"])?;
+    laptop.expect("web", "cat /etc/app/b /etc/app/b.shoal-old.1", "2own")
+}
+
+mod story {
+    use super::*;
+
+    #[test]
+    #[ignore = "needs root"]
+    fn a_mount_ties_its_service_to_a_node_once_written_and_no_edit_replaces_a_write_unasked()
+    -> Result<()> {
+        let cluster = formed(2)?;
+        check(&cluster, writes(&cluster))
+    }
 }
 
 mod twin {

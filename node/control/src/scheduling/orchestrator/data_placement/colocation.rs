@@ -17,7 +17,9 @@ impl DataPlacement<'_, '_> {
     /// Returns the node on which other tasks use the volumes of a slot's next task; `None` if there is no such node.
     /// Returns an error with the reason if the task has to wait.
     pub(super) fn colocated_node(&self, name: SlotName) -> Result<Option<NodeId>, Wait> {
-        let nodes = self.nodes_sharing_volumes(name);
+        // The tasks on a drained node leave it too, as no data keeps them there.
+        let mut nodes = self.nodes_sharing_volumes(name);
+        nodes.retain(|id, _| !self.cluster.nodes[id].is_drained());
         if let Some(node) = nodes.keys().find(|id| self.accepts_task(**id)) {
             return Ok(Some(*node));
         }

@@ -3,7 +3,7 @@
 //! This applies the rule of [`crate::storage::volumes`] to data that has no record: host directories, volumes that are named
 //! after their slot, and the volumes of an image.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use shoal_protocol::record::SlotName;
@@ -19,6 +19,7 @@ use super::DataPlacement;
 use crate::scheduler::Node;
 use crate::scheduling::orchestrator::wait::Wait;
 use crate::scheduling::orchestrator::{reported_state, template_of};
+use crate::storage::data::class::Subject;
 use crate::storage::data::{FIRST_SLOT, class};
 
 impl DataPlacement<'_, '_> {
@@ -31,29 +32,30 @@ impl DataPlacement<'_, '_> {
         } else {
             None
         };
-        let observed = match task.node.and_then(|id| self.cluster.nodes.get(&id)) {
-            Some(node) => class::observe(
-                self.report(task),
-                owner.as_ref(),
-                &node.volumes,
-                &node.nonempty_image_volumes,
-            ),
-            None => class::observe(self.report(task), None, &BTreeMap::new(), &BTreeSet::new()),
-        };
-
-        // Most tasks have the desired template, which is already parsed.
-        if task.template.matches(&self.desired.template) {
-            return DataClass::of(&self.desired.spec.task_template.container_spec, observed);
-        }
-        DataClass::of(
-            &template_of(task).unwrap_or_default().container_spec,
-            observed,
-        )
+        self.class_with(task, owner.as_ref())
     }
 
-    /// Returns whether the successors of a task have to start on its node, even if that is drained.
+    /// Returns the class of a task. Without their `owner`, the volumes of its image do not count.
+    fn class_with(&self, task: &SlotTask, owner: Option<&Owner>) -> DataClass {
+        let spec = &self.desired.spec;
+        // Most tasks have the desired template, which is already parsed.
+        let older = (!task.template.matches(&self.desired.template))
+            .then(|| template_of(task).unwrap_or_default());
+
+        let subject = Subject {
+            task,
+            container: &older.as_ref().unwrap_or(&spec.task_template).container_spec,
+            report: self.report(task),
+            node: task.node.and_then(|id| self.cluster.nodes.get(&id)),
+            owner,
+        };
+        subject.class(spec)
+    }
+
+    /// Returns whether the mounts of a task tie its successors to its node, even if that is drained. The volumes of its
+    /// image are located by their names instead, as they may be moved.
     pub(super) fn is_bound_to_node(&self, task: &SlotTask) -> bool {
-        !self.data_class(task).moves_on(Event::Drain)
+        !self.class_with(task, None).moves_on(Event::Drain)
     }
 
     /// Updates the home of a slot from the report of its newest task that has started.
@@ -153,17 +155,20 @@ impl DataPlacement<'_, '_> {
         }
 
         // The same rules apply whether the last task still runs or, as during a reboot, has ended.
-        let observed = class::observe(
-            None,
-            Some(&owner),
-            &node.volumes,
-            &node.nonempty_image_volumes,
-        );
-        let class = DataClass::of(&self.desired.spec.task_template.container_spec, observed);
+        let report = slot.tasks.iter().find_map(|task| {
+            self.report(task)
+                .filter(|report| report.unnamed_volumes.is_some())
+        });
+        let mut volumes = class::image_volumes(report, &owner, node);
+        let class = if volumes.any(|name| node.nonempty_image_volumes.contains(name)) {
+            DataClass::Local
+        } else {
+            DataClass::Portable
+        };
+
         let target = self.image_volumes_target(name, id).unwrap_or(id);
-        if target == id
-            && !node.is_drained()
-            && self.on_node_loss.timeout(class) != Some(Duration::ZERO)
+        let is_released = node.is_drained() && class.moves_on(Event::Drain);
+        if target == id && !is_released && self.on_node_loss.timeout(class) != Some(Duration::ZERO)
         {
             self.wait_for(id, class)?;
             if node.ready && node.unfit.is_some() && !class.moves_on(Event::Unfit) {
@@ -171,9 +176,25 @@ impl DataPlacement<'_, '_> {
                     node: node.hostname.clone(),
                 });
             }
+            if node.ready && !class.moves_on(Event::Drain) && !self.accepts_task(id) {
+                return Err(Wait::DataNodeRefuses {
+                    node: node.hostname.clone(),
+                });
+            }
         }
 
         Ok(self.accepts_task(target).then_some(target))
+    }
+
+    /// Returns the last node of a slot if that has its writable sent files, and accepts the next task. They tie the
+    /// slot to no node, but the report of their first write may be on its way.
+    pub(super) fn node_with_sent_files(&self, slot: &Slot) -> Option<NodeId> {
+        let last = slot.tasks.iter().find_map(|task| task.node)?;
+        let unwritten = &self.cluster.nodes.get(&last)?.unwritten_volumes;
+
+        let mut volumes = self.desired.spec.written_volumes();
+        let has_them = volumes.any(|name| unwritten.contains(name));
+        (has_them && self.accepts_task(last)).then_some(last)
     }
 
     /// Returns the node on which a slot's last task has mounted volumes of its image, if that node does not list them.

@@ -6,7 +6,7 @@ use super::locality::with_volume;
 use super::node_loss::with_label;
 use super::*;
 
-fn with_directory(replicas: u32, label: &str, value: &str) -> String {
+pub(super) fn with_directory(replicas: u32, label: &str, value: &str) -> String {
     let mounts = r#""Mounts":[{"Type":"bind","Source":"/srv/pg","Target":"/data"}],"Image""#;
     with_label(replicas, "a", label, value).replace(r#""Image""#, mounts)
 }
@@ -68,7 +68,9 @@ fn a_directory_is_remembered_without_the_reports_of_its_node() {
     world.reports.clear(); // as after a restart of all managers
     world.settle();
     assert!(
-        world.notes().contains("waiting for node n1"),
+        world
+            .notes()
+            .contains("waiting for its node until it returns"),
         "{}",
         world.notes()
     );

@@ -21,7 +21,7 @@ fn a_task_with_files_waits_out_a_crash_or_a_reboot() {
             world.end(1, TaskState::Failed, "the machine shut down");
         }
         world.set_failed(2, true);
-        for seconds in [0, 10, 109] {
+        for seconds in [0, 10, 3600] {
             world.pass(Duration::from_secs(seconds));
             world.settle();
             assert!(!world.nodes_used().contains(&1));
@@ -36,7 +36,8 @@ fn a_task_with_files_waits_out_a_crash_or_a_reboot() {
 #[test]
 fn the_wait_depends_on_the_files_unless_a_label_sets_it() {
     for (has_files, labels, want) in [
-        (true, "", Some(120)),
+        (true, "", None),
+        (true, r#","shoal.on-node-loss":"reschedule""#, Some(30)),
         (false, "", Some(0)),
         (true, r#","shoal.patience":"0s""#, Some(0)),
         (false, r#","shoal.patience":"10s""#, Some(10)),
@@ -54,18 +55,17 @@ fn the_wait_depends_on_the_files_unless_a_label_sets_it() {
 }
 
 #[test]
-fn a_drain_ends_the_wait_unless_a_label_asks_for_it() {
-    for (labels, want) in [("", true), (r#","shoal.on-node-loss":"wait""#, false)] {
-        let mut world = with_image_volume(true, labels);
-        world.set_failed(2, true);
-        world.settle();
-
+fn a_drain_moves_a_task_only_if_its_volume_is_empty() {
+    for (has_files, is_lost) in [(true, false), (true, true), (false, false), (false, true)] {
+        let mut world = with_image_volume(has_files, "");
+        world.set_failed(2, is_lost);
         world.set_availability(2, Availability::Drain);
-        world.settle();
-        let has_started = world
-            .current()
-            .iter()
-            .any(|(_, task)| task.node == Some(NodeId(1)) && task.desired == TaskState::Running);
-        assert_eq!(has_started, want, "{labels}");
+        world.settle_and_wait(5);
+
+        assert_eq!(
+            world.nodes_used().contains(&1),
+            !has_files,
+            "{has_files} {is_lost}"
+        );
     }
 }

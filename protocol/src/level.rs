@@ -165,6 +165,10 @@ impl Level {
     /// From this level on, a slot counts its restarts ([`crate::value::Slot::restarts`]).
     pub const COUNTED_RESTARTS: Level = Level(8);
 
+    /// From this level on, tasks can share the PID and IPC namespaces of their node
+    /// ([`crate::spec::ContainerSpec::host_namespace`]).
+    pub const HOST_NAMESPACES: Level = Level(9);
+
     /// Refuses `feature` if this level is below `needed`, the level that introduced it.
     pub fn require(self, needed: Level, feature: &str) -> Result<(), LevelTooLow> {
         if self >= needed {

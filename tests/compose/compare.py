@@ -50,7 +50,7 @@ def compare(shoal: Path, compose: Path, directory: Path, file: str | None = None
     keys = sorted(sides[0] | sides[1])
     rows = [(key, sides[0].get(key, ABSENT), sides[1].get(key, ABSENT)) for key in keys]
     rows = [row for row in rows if row[1] != row[2]]
-    return len(keys), [(*row, next((kind for kind in KNOWN if kind.explains(*row, ours.stderr)), None)) for row in rows]
+    return len(keys), [(*row, next((kind for kind in KNOWN if kind.explains(*row)), None)) for row in rows]
 
 
 def projects(scratch: Path, seeds: range) -> Iterable[tuple[str, Path, str | None]]:

@@ -13,26 +13,23 @@ class Difference(NamedTuple):
     key: str
     ours: str = ""
     theirs: str = ""
-    warning: str = ""
 
     def explains(self, *texts: str) -> bool:
-        return all(map(re.search, (self.key, self.ours, self.theirs, self.warning), texts))
+        return all(map(re.search, (self.key, self.ours, self.theirs), texts))
 
 
 KNOWN = [
     Difference(
-        "Compose drops the rest of a command after a shell operator; shoal keeps it, as Swarm does, and warns",
+        "Compose drops the rest of a command after a shell operator; shoal refuses the command",
         "command: a && b",
-        key=r"\.(command|entrypoint)$",
-        ours="[;&|<>]",
-        warning="no shell runs it",
+        key="^refusal$",
+        ours="the command has '.', but no shell runs it",
     ),
     Difference(
-        "a # that stands alone or begins a line starts a comment, as with Swarm; shoal warns",
+        "Compose passes a comment in a command to the program; shoal refuses the command",
         "command: 'a # b'",
-        key=r"\.(command|entrypoint)$",
-        theirs='"#',
-        warning="has a comment",
+        key="^refusal$",
+        ours="the command has a comment",
     ),
     Difference(
         "a password hash in a default stays whole, as with Swarm; Compose takes its parts for variables",

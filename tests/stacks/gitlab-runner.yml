@@ -13,6 +13,8 @@ services:
       restart_policy:
         condition: any
         delay: 5s
+      placement:
+        constraints: ["node.role==manager"]
 configs:
   runner_config:
     file: ./files/runner.toml

@@ -19,3 +19,6 @@ services:
       BLACKLIST_SERVICES: "shepherd my-other-service"
     volumes:
       - /var/run/docker.sock:/var/run/docker.sock
+    deploy:
+      placement:
+        constraints: ["node.role==manager"]

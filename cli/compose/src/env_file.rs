@@ -116,23 +116,21 @@ fn read(
 
     let content = reader.text(&path)?;
     let raw = parse_raw(reader, &content, lookup).map_err(|fault| fault.in_file(&path));
-    if file["format"] != "raw" {
-        match dotenv::parse(&content).map_err(|fault| fault.in_file(&path)) {
-            Ok(statements) => {
-                dotenv::evaluate(reader, &path, statements, lookup, variables)?;
-                return Ok(raw.unwrap_or_default());
-            }
-            Err(fault) if raw.is_err() => return Err(fault),
-            // Compose refuses the file, so it was written for `docker stack`.
-            Err(fault) => reader.warn(format!(
-                "{fault}; so all values of this file are taken literally, quotes too; correct it, or add 'format: raw'"
-            )),
-        }
+    if file["format"] == "raw" {
+        let raw = raw?;
+        variables.extend(raw.clone());
+        return Ok(raw);
     }
 
-    let raw = raw?;
-    variables.extend(raw.clone());
-    Ok(raw)
+    let statements = dotenv::parse(&content).map_err(|mut fault| {
+        // The file may have been written for `docker stack`.
+        if raw.is_ok() {
+            fault.reason += "; to take all values of this file literally, quotes too, list it as {path: FILE, format: raw}";
+        }
+        fault.in_file(&path)
+    })?;
+    dotenv::evaluate(reader, &path, statements, lookup, variables)?;
+    Ok(raw.unwrap_or_default())
 }
 
 /// Parses `format: raw`, in which everything after `=` is the value. Source: docker/cli, `kvfile`.

@@ -62,7 +62,7 @@ impl Normalizer<'_> {
                 _,
             )
             | (Kind::Ratio | Kind::Duration | Kind::Size | Kind::Bytes, _) => scalar(node, kind),
-            // Commands are split after merging, so that only those in use give warnings.
+            // Commands are split after merging, so that only those in use are refused.
             (Kind::Command, Value::Text(text)) => Ok(json!(text)),
             (Kind::HealthTest, Value::Text(text)) => Ok(json!(["CMD-SHELL", text])),
             (Kind::TextsOrOne, Value::Text(text)) => Ok(json!([text])),

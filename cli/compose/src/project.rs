@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use serde_json::{Value as Json, json};
-use shoal_protocol::text::words::{self, Dialect};
+use shoal_protocol::text::words::{self, CommandLine, Dialect};
 
 use crate::error::{ComposeError, Fault};
 use crate::interpolate::{Interpolator, Variables};
@@ -106,7 +106,7 @@ pub(crate) fn load(reader: &Reader<'_>, request: &Request<'_>) -> Result<Merged,
     let mut legacy = BTreeMap::new();
     for (key, service) in entries_mut(&mut tree, "services") {
         let service_legacy =
-            finish_service(reader, key, service, origin).map_err(|fault| fault.in_service(key))?;
+            finish_service(reader, service, origin).map_err(|fault| fault.in_service(key))?;
         legacy.insert(key.clone(), service_legacy);
     }
 
@@ -122,15 +122,14 @@ pub(crate) fn load(reader: &Reader<'_>, request: &Request<'_>) -> Result<Merged,
 /// Applies a service's `env_file` and `label_file`, and splits its commands. Returns where `docker stack` differs.
 fn finish_service(
     reader: &Reader<'_>,
-    key: &str,
     service: &mut Json,
     origin: Origin<'_>,
 ) -> Result<Legacy, Fault> {
     let environment = env_file::apply(reader, service, origin.directory, &|name| {
         origin.scope.get(name)
     })?;
-    let entrypoint = split_command(reader, key, service, "entrypoint")?;
-    let command = split_command(reader, key, service, "command")?;
+    let entrypoint = split_command(reader, service, "entrypoint")?;
+    let command = split_command(reader, service, "command")?;
 
     for (index, step) in items_mut(service, "pre_start").enumerate() {
         let within = |fault: Fault| fault.at(index).within("pre_start");
@@ -138,7 +137,7 @@ fn finish_service(
             origin.scope.get(name)
         })
         .map_err(within)?;
-        split_command(reader, key, step, "command").map_err(within)?;
+        split_command(reader, step, "command").map_err(within)?;
     }
 
     Ok(Legacy {
@@ -413,7 +412,6 @@ fn is_active(service: &Json, active: &BTreeSet<&str>) -> bool {
 /// Splits a `command` or `entrypoint` that is written as a string. Returns the words as `docker stack` splits it.
 fn split_command(
     reader: &Reader<'_>,
-    key: &str,
     service: &mut Json,
     field: &str,
 ) -> Result<Option<Vec<String>>, Fault> {
@@ -427,25 +425,35 @@ fn split_command(
     let legacy = words::parse(line, Dialect::Stack);
     let split = words::parse(line, Dialect::Compose).or_else(|_| legacy.clone());
     let split = split.map_err(|error| Fault::new(error.to_string()).within(field))?;
-
-    let warn = |text: &str| reader.warn(format!("{key}: {field} {text}"));
-    if let Some(operator) = split.operator {
-        warn(&format!(
-            "has '{operator}', but no shell runs it: the process gets all words, while docker compose drops the rest; \
-             use sh -c '...', or put the word in quotes"
-        ));
-    }
-    if split.has_comment {
-        warn(
-            "has a comment after '#', which is dropped, while docker compose passes it on; remove it, or quote it",
-        );
-    }
-    if line.contains(yaml::NO_BREAK_SPACE) {
-        warn(
-            "has a no-break space (U+00A0), which does not separate words; type a space, or write the words as a list",
-        );
-    }
+    check_command(line, &split).map_err(|fault| fault.within(field))?;
 
     service[field] = json!(split.words);
     Ok(legacy.ok().map(|legacy| legacy.words))
+}
+
+/// Fails if a command has syntax that only a shell would handle. Compose and Swarm each pass other words to the program
+/// than the author meant.
+fn check_command(line: &str, split: &CommandLine) -> Result<(), Fault> {
+    if let Some(operator) = split.operator {
+        return Err(Fault::new(format!(
+            "the command has '{operator}', but no shell runs it; use sh -c '...', or put the word in quotes"
+        )));
+    }
+    if split.has_comment {
+        return Err(Fault::new(
+            "the command has a comment after '#', but no shell runs it; remove the comment, or put the word in quotes",
+        ));
+    }
+
+    // A no-break space is an error only where a space would separate words, and not within quotes.
+    let count = |text: &str| words::split(text, Dialect::Compose).map(|words| words.len());
+    if line.contains(yaml::NO_BREAK_SPACE)
+        && count(&line.replace(yaml::NO_BREAK_SPACE, " x ")) != count(line)
+    {
+        return Err(Fault::new(format!(
+            "the command has {}",
+            yaml::NO_BREAK_SPACE_HINT
+        )));
+    }
+    Ok(())
 }

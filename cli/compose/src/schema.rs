@@ -95,7 +95,10 @@ impl Kind {
 pub(crate) enum Support {
     /// The key works, or a cluster has no need for it.
     Supported,
-    /// The key has no effect, and a warning gives this remedy.
+    /// These values work. Any other is refused with this remedy.
+    Only(&'static [&'static str], &'static str),
+    /// The key has no effect, which is harmless: it neither confines the container nor does a program need it. A warning
+    /// gives this remedy.
     Ignored(&'static str),
     /// The file is refused with this remedy.
     Refused(&'static str),
@@ -138,10 +141,17 @@ const fn ignored(name: &'static str, kind: Kind, remedy: &'static str) -> Field 
     }
 }
 
-const fn refused(name: &'static str, remedy: &'static str) -> Field {
+const fn only(name: &'static str, values: &'static [&'static str], remedy: &'static str) -> Field {
+    Field {
+        support: Support::Only(values, remedy),
+        ..field(name, Text)
+    }
+}
+
+const fn refused(name: &'static str, kind: Kind, remedy: &'static str) -> Field {
     Field {
         support: Support::Refused(remedy),
-        ..field(name, Any)
+        ..field(name, kind)
     }
 }
 
@@ -167,18 +177,19 @@ const INCLUDE: &[Field] = &[
 const RESOURCES: &str = "set limits with deploy.resources";
 const LIMITS_ONLY: &str =
     "only CPUs, memory and processes can be limited; use deploy.resources, and remove the key";
-const NAMESPACES: &str = "tasks have namespaces of their own; remove the key, or run the container on Docker Engine itself";
-const ADDRESSES: &str =
-    "the cluster assigns addresses; call the service by its name, and remove the key";
+const NO_SHARING: &str = "a task can share a namespace only with its node; write 'host', or run both programs in one container";
+const OWN_CGROUPS: &str = "a task sees only its own cgroups; remove the key, and mount /sys/fs/cgroup to read those of the node";
+const ADDRESSES: &str = "the cluster assigns addresses; remove the key, and use the service's name wherever the address appears";
 const INTERFACES: &str = "the cluster names and orders a task's interfaces; remove the key";
+const MAC_ADDRESSES: &str = "the cluster assigns MAC addresses; remove the key, or use 'network_mode: host' for those of the node";
 
 /// A service of a file.
 pub(crate) const SERVICE: &[Field] = &[
     with_zero("build", Shorthand(BUILD)),
     field("cap_add", Texts),
     field("cap_drop", Texts),
-    ignored("cgroupns_mode", Text, NAMESPACES),
-    ignored("cgroup_parent", Text, LIMITS_ONLY),
+    only("cgroupns_mode", &["private"], OWN_CGROUPS),
+    refused("cgroup_parent", Text, LIMITS_ONLY),
     with_zero("command", Command),
     field("configs", Shorthands(REFERENCE)),
     field("container_name", Text),
@@ -188,12 +199,16 @@ pub(crate) const SERVICE: &[Field] = &[
     field("devices", Devices),
     field("dns", TextsOrOne),
     field("dns_search", TextsOrOne),
-    ignored("domainname", Text, "write the full name as hostname"),
+    refused(
+        "domainname",
+        Text,
+        "remove it, and write the full name as hostname, such as mail.example.com",
+    ),
     with_zero("entrypoint", Command),
     field("environment", Environment),
     field("env_file", Shorthands(ENV_FILE)),
     field("expose", TextsOrNumbers),
-    ignored(
+    refused(
         "external_links",
         Texts,
         "join the network of the other service, and call it by its name",
@@ -203,15 +218,15 @@ pub(crate) const SERVICE: &[Field] = &[
     with_zero("healthcheck", Object(HEALTHCHECK)),
     field("image", Text),
     with_zero("init", Bool),
-    ignored("ipc", Text, NAMESPACES),
+    only("ipc", &["host", "private", "shareable"], NO_SHARING),
     field("isolation", Text),
     field("labels", Labels),
     field("links", Texts),
     with_zero("logging", Object(LOGGING)),
-    ignored("mac_address", Text, ADDRESSES),
+    refused("mac_address", Text, MAC_ADDRESSES),
     field("network_mode", Text),
     field("networks", Networks),
-    ignored("pid", Text, NAMESPACES),
+    only("pid", &["host", "private"], NO_SHARING),
     field("ports", Ports),
     field("privileged", Bool),
     field("read_only", Bool),
@@ -227,9 +242,9 @@ pub(crate) const SERVICE: &[Field] = &[
     field("tty", Bool),
     field("ulimits", Ulimits),
     field("user", Text),
-    ignored(
+    only(
         "userns_mode",
-        Text,
+        &["host"],
         "tasks have the users of their node; remove the key",
     ),
     field("volumes", Mounts),
@@ -251,56 +266,66 @@ pub(crate) const SERVICE: &[Field] = &[
     field("oom_score_adj", Integer),
     ignored("annotations", Labels, "use labels"),
     field("attach", Any),
-    ignored("blkio_config", Any, LIMITS_ONLY),
-    ignored("cgroup", Any, NAMESPACES),
+    refused("blkio_config", Any, LIMITS_ONLY),
+    only("cgroup", &["private"], OWN_CGROUPS),
     ignored("cpu_count", Any, LIMITS_ONLY),
     ignored("cpu_percent", Any, LIMITS_ONLY),
     field("cpu_period", Integer),
-    ignored("cpu_rt_period", Any, LIMITS_ONLY),
-    ignored("cpu_rt_runtime", Any, LIMITS_ONLY),
+    refused("cpu_rt_period", Any, LIMITS_ONLY),
+    refused("cpu_rt_runtime", Any, LIMITS_ONLY),
     field("develop", Any),
-    ignored("device_cgroup_rules", Any, "list the devices under devices"),
+    refused("device_cgroup_rules", Any, "list the devices under devices"),
     ignored("mem_swappiness", Any, LIMITS_ONLY),
     ignored("oom_kill_disable", Any, LIMITS_ONLY),
     field("platform", Text),
     field("pull_policy", Text),
     field("pull_refresh_after", Any),
-    ignored(
+    only(
         "runtime",
-        Any,
-        "tasks have the default runtime of their node; set it there, and remove the key. For GPUs, use 'gpus: all'",
+        &["runc", "io.containerd.runc.v2", "nvidia"],
+        "tasks have the default runtime of their node, and no sandbox besides; remove the key to accept that",
     ),
-    ignored("storage_opt", Any, LIMITS_ONLY),
-    ignored("uts", Any, NAMESPACES),
+    refused("storage_opt", Any, LIMITS_ONLY),
+    only(
+        "uts",
+        &["private"],
+        "a task has a host name of its own; replace the key with hostname: '{{.Node.Hostname}}'",
+    ),
     ignored("cpu_shares", Any, LIMITS_ONLY),
-    ignored("memswap_limit", Any, LIMITS_ONLY),
+    field("memswap_limit", Any),
     field("cpu_quota", Integer),
-    refused("cpuset", RESOURCES),
+    refused("cpuset", Any, RESOURCES),
     field("gpus", Gpus),
     refused(
         "models",
+        Any,
         "language models are not run by a cluster: leave them out",
     ),
     refused(
         "provider",
+        Any,
         "a cluster only runs containers: give the service an image",
     ),
     refused(
         "post_start",
+        Any,
         "a cluster runs no hooks: put the command into the image's entrypoint",
     ),
     field("pre_start", Objects(PRE_START)),
     refused(
         "pre_stop",
+        Any,
         "a cluster runs no hooks: handle the stop signal in the application",
     ),
-    refused("use_api_socket", "mount the socket with volumes"),
+    refused("use_api_socket", Any, "mount the socket with volumes"),
     refused(
         "volume_driver",
+        Any,
         "define the volume under the top-level volumes, and name its driver there",
     ),
     refused(
         "volumes_from",
+        Any,
         "define a volume under the top-level volumes, and mount it in both services",
     ),
 ];
@@ -428,7 +453,7 @@ const DEVICE_REQUEST: &[Field] = &[
     field("driver", Text),
     with_zero("count", Count),
     field("device_ids", TextsOrNumbers),
-    ignored(
+    refused(
         "options",
         Any,
         "CDI devices have no options; remove the key",
@@ -464,12 +489,17 @@ const PLACEMENT: &[Field] = &[
 const ATTACHMENT: &[Field] = &[
     field("aliases", Texts),
     field("driver_opts", Options),
-    field("ipv4_address", Text),
-    ignored("ipv6_address", Text, ADDRESSES),
+    refused(
+        "ipv4_address",
+        Text,
+        "the cluster assigns addresses; remove the key, and use the service's name wherever the address appears. For \
+         a DNS server, publish port 53 and use a node's address",
+    ),
+    refused("ipv6_address", Text, ADDRESSES),
     ignored("gw_priority", Any, INTERFACES),
-    ignored("interface_name", Any, INTERFACES),
-    ignored("link_local_ips", Any, ADDRESSES),
-    ignored("mac_address", Any, ADDRESSES),
+    refused("interface_name", Any, INTERFACES),
+    refused("link_local_ips", Any, ADDRESSES),
+    refused("mac_address", Any, MAC_ADDRESSES),
     ignored("priority", Any, INTERFACES),
 ];
 
@@ -564,6 +594,7 @@ const SUBNET: &[Field] = &[
     field("gateway", Text),
     refused(
         "aux_addresses",
+        Any,
         "addresses for other devices are not supported: leave them out of ip_range",
     ),
 ];

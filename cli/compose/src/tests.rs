@@ -516,21 +516,17 @@ fn a_warning_is_given_only_where_the_user_has_something_to_do() {
             "",
         ),
         (
-            "pid: host",
-            "web: ignoring pid: tasks have namespaces of their own; remove the key",
+            "ipc: shareable\nruntime: runc\nuserns_mode: host\ncgroup: private",
+            "",
         ),
+        ("mem_limit: 64m\nmemswap_limit: 128m", ""),
+        ("memswap_limit: -1", ""),
+        ("network_mode: host\nports: ['80:80', 81]", ""),
         (
-            "networks: {default: {ipv4_address: 10.0.0.9}}",
-            "ignoring ipv4_address",
+            "cpu_shares: 512",
+            "web: ignoring cpu_shares: only CPUs, memory",
         ),
-        (
-            "network_mode: host\nports: ['81:80']",
-            "ports have no effect",
-        ),
-        (
-            "security_opt: [seccomp=own.json]",
-            "ignoring security_opt seccomp=own.json",
-        ),
+        ("networks: {default: {priority: 1}}", "ignoring priority"),
         ("user: $NO", "the variable NO is not set"),
     ] {
         Case::of(&[&web(keys)]).assert_warning(want);

@@ -26,6 +26,7 @@ use crate::driver::{Driver, DriverError, LogLine, LogQuery, LogStream};
 mod health;
 mod image_removal;
 mod mounts;
+mod namespaces;
 mod network;
 mod privileges;
 mod process_environment;
@@ -122,6 +123,10 @@ pub async fn run_isolated(
         .context("networks of the node")?;
     suite.mounts().await.context("mounts")?;
     suite.privileges().await.context("privileges")?;
+    suite
+        .host_namespaces()
+        .await
+        .context("namespaces of the node")?;
     suite.files().await.context("secrets and configs")?;
     suite.health_inside().await.context("health inside")?;
     suite.stats().await.context("what it uses")?;

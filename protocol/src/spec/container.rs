@@ -14,6 +14,18 @@ use crate::json::Unsupported;
 /// Default time in nanoseconds between the stop signal and SIGKILL. Source: Docker, `--stop-grace-period`.
 pub const STOP_GRACE_NANOS_DEFAULT: u64 = 10_000_000_000;
 
+/// Kernel parameters that belong to an IPC namespace, besides `fs.mqueue.*`. Source: runc, `validate.sysctl`.
+const IPC_SYSCTLS: [&str; 8] = [
+    "kernel.msgmax",
+    "kernel.msgmnb",
+    "kernel.msgmni",
+    "kernel.sem",
+    "kernel.shmall",
+    "kernel.shmmax",
+    "kernel.shmmni",
+    "kernel.shm_rmid_forced",
+];
+
 /// All capabilities of Linux, in the kernel's order. Source: capabilities(7), Linux 5.9.
 pub const CAPABILITIES: [&str; 41] = [
     "CAP_CHOWN",
@@ -196,6 +208,32 @@ pub struct ContainerSpec {
     /// GPUs and other CDI devices that the container needs. Swarm's spec lacks this field.
     #[serde(skip_serializing_if = "is_zero")]
     pub device_requests: Vec<DeviceRequest>,
+    /// The namespace of the container's process IDs. Swarm's spec lacks this field.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub pid_mode: NamespaceMode,
+    /// The namespace of the container's shared memory, semaphores and message queues, with `/dev/shm` and
+    /// `/dev/mqueue`. Swarm's spec lacks this field.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub ipc_mode: NamespaceMode,
+}
+
+/// Whether a container has a namespace of its own. Source: Docker Engine API v1.50, `HostConfig.PidMode` and `IpcMode`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum NamespaceMode {
+    /// The container has its own namespace. No other task can join it, so `shareable` means the same.
+    #[default]
+    #[serde(alias = "", alias = "shareable")]
+    Private,
+    /// The container is in the namespace of its node.
+    Host,
+}
+
+impl NamespaceMode {
+    /// Returns true if the container is in the namespace of its node.
+    pub fn is_host(self) -> bool {
+        self == Self::Host
+    }
 }
 
 /// The restrictions of a container's privileges.
@@ -363,6 +401,11 @@ pub fn capability(text: &str) -> Option<&'static str> {
         .find(|known| *known == name || known.strip_prefix("CAP_") == Some(&name))
 }
 
+/// Returns true if a kernel parameter belongs to an IPC namespace.
+pub fn is_ipc_sysctl(name: &str) -> bool {
+    name.starts_with("fs.mqueue.") || IPC_SYSCTLS.contains(&name)
+}
+
 /// Checks the settings of a container. Error texts follow Docker's where it has them.
 pub(super) fn validate(settings: &ContainerSpec) -> Result<(), SpecError> {
     if let Some(privileges) = &settings.privileges {
@@ -384,7 +427,7 @@ pub(super) fn validate(settings: &ContainerSpec) -> Result<(), SpecError> {
     validate_groups(&settings.groups)?;
     validate_hosts(&settings.hosts)?;
     validate_dns(&settings.dns)?;
-    validate_sysctls(&settings.sysctls)
+    validate_sysctls(settings)
 }
 
 fn validate_privileges(privileges: &Privileges) -> Result<(), SpecError> {
@@ -482,10 +525,15 @@ fn validate_dns(dns: &Dns) -> Result<(), SpecError> {
     Ok(())
 }
 
-fn validate_sysctls(sysctls: &BTreeMap<String, String>) -> Result<(), SpecError> {
-    for name in sysctls.keys() {
+fn validate_sysctls(settings: &ContainerSpec) -> Result<(), SpecError> {
+    for name in settings.sysctls.keys() {
         if !name.contains('.') || !name.split('.').all(is_sysctl_component) {
             return invalid(format!("invalid sysctl: {name:?}"));
+        }
+        if settings.ipc_mode.is_host() && is_ipc_sysctl(name) {
+            return invalid(format!(
+                "sysctl {name:?} is not allowed in the host's IPC namespace; set it on the node, and remove it here"
+            ));
         }
     }
     Ok(())
@@ -576,6 +624,8 @@ mod tests {
             r#"{"Sysctls":{"net..x":"1"}}"#,
             r#"{"Sysctls":{"../x.y":"1"}}"#,
             r#"{"Sysctls":{"/etc.x":"1"}}"#,
+            r#"{"Sysctls":{"kernel.shmmax":"1"},"IpcMode":"host"}"#,
+            r#"{"Sysctls":{"fs.mqueue.msg_max":"1"},"IpcMode":"host"}"#,
         ] {
             assert!(validate(&read(json)).is_err(), "{json}");
         }

@@ -62,6 +62,17 @@ impl ContainerSpec {
         }
     }
 
+    /// Names the first setting that requires [`crate::Level::HOST_NAMESPACES`].
+    pub fn host_namespace(&self) -> Option<&'static str> {
+        if self.pid_mode.is_host() {
+            Some("a service with 'pid: host'")
+        } else if self.ipc_mode.is_host() {
+            Some("a service with 'ipc: host'")
+        } else {
+            None
+        }
+    }
+
     /// Names the first mount or device that the embedded driver cannot provide.
     pub fn engine_only_setting(&self) -> Option<String> {
         for device in &self.devices {

@@ -29,6 +29,7 @@ services:
     init: true
     user: "0:1000"
     volumes: ["${SOCKET}:/var/run/docker.sock:ro", "./probe.sh:/probe.sh:ro"]
+    deploy: {placement: {constraints: [node.role==manager]}}
 
   # It listens on its own name, and is healthy only once "setup" has called it.
   db:

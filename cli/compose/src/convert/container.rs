@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use shoal_protocol::spec::container::{Dns, Privileges, Ulimit};
+use shoal_protocol::spec::container::{Dns, NamespaceMode, Privileges, Ulimit};
 use shoal_protocol::spec::security::SecurityOption;
 use shoal_protocol::spec::templates::{self, TaskContext};
 use shoal_protocol::spec::{ContainerSpec, Healthcheck, Maybe};
@@ -17,7 +17,7 @@ const ESCAPED_BRACES: &str = r#"{{"{{"}}"#;
 
 pub(super) fn convert(
     context: &Context<'_>,
-    key: &str,
+    _key: &str,
     service: &Service,
     image: &str,
     legacy: &mut Legacy,
@@ -65,10 +65,12 @@ pub(super) fn convert(
         secrets: secrets::secret_references(context, service)?,
         configs: secrets::config_references(context, service)?,
         read_only: service.read_only,
-        privileges: Some(privileges(context, key, service)),
+        privileges: Some(privileges(service)?),
         privileged: service.privileged,
         devices: devices::mappings(service)?,
         device_requests: devices::requests(service)?,
+        pid_mode: namespace_mode(&service.pid),
+        ipc_mode: namespace_mode(&service.ipc),
         oom_score_adj: service.oom_score_adj,
         isolation: service.isolation,
         init: service.init,
@@ -117,25 +119,37 @@ fn refers_to_task(template: &str) -> bool {
 }
 
 /// Converts `security_opt`.
-fn privileges(context: &Context<'_>, key: &str, service: &Service) -> Privileges {
+fn privileges(service: &Service) -> Result<Privileges, Fault> {
     let mut privileges = Privileges {
         credential_spec: service.credential_spec,
         ..Privileges::default()
     };
 
-    for option in &service.security_opt {
+    for (index, option) in service.security_opt.iter().enumerate() {
         match option.parse::<SecurityOption>() {
             // An explicit default would change the spec, and so restart the tasks of deployed stacks.
             Ok(parsed) if parsed.is_default_profile() => {}
             Ok(parsed) => parsed.apply(&mut privileges),
-            Err(error) => context.warn(
-                key,
-                &format!("ignoring security_opt {option}: custom profiles are not supported; remove it, or {error}"),
-            ),
+            Err(error) => {
+                let reason = format!(
+                    "this value of {} is not supported; remove it to accept the default confinement, or {error}",
+                    error.name
+                );
+                return Err(Fault::new(reason).at(index).within("security_opt"));
+            }
         }
     }
 
-    privileges
+    Ok(privileges)
+}
+
+/// Converts `pid` or `ipc`. The schema has refused the values that name another container.
+fn namespace_mode(value: &str) -> NamespaceMode {
+    if value == "host" {
+        NamespaceMode::Host
+    } else {
+        NamespaceMode::Private
+    }
 }
 
 fn dns(service: &Service) -> Maybe<Dns> {

@@ -1,5 +1,5 @@
 //! The devices of a service: files of the node, and requests for GPUs and other CDI devices. Source: compose-spec,
-//! `devices`, `gpus` and `deploy.resources.reservations.devices`.
+//! `devices`, `gpus`, `runtime` and `deploy.resources.reservations.devices`.
 
 use shoal_protocol::spec::device_request::{COUNT_ALL, split_name};
 use shoal_protocol::spec::{DeviceMapping, DeviceRequest};
@@ -9,6 +9,12 @@ use crate::model::{self, Service};
 
 /// The driver for whole CDI names.
 const CDI: &str = "cdi";
+
+/// The name of NVIDIA's runtime, and the driver of its GPUs.
+const NVIDIA: &str = "nvidia";
+
+/// The variable from which NVIDIA's runtime takes the GPUs of a container.
+const VISIBLE_DEVICES: &str = "NVIDIA_VISIBLE_DEVICES";
 
 /// The capabilities by which Docker Engine chooses GPUs. A CDI device always has all of them.
 const GPU_CAPABILITIES: [&str; 8] = [
@@ -36,7 +42,7 @@ pub(super) fn mappings(service: &Service) -> Result<Vec<DeviceMapping>, Fault> {
     Ok(mappings)
 }
 
-/// Returns the requests of `gpus`, of the reservations, and of the CDI names in `devices`.
+/// Returns the requests of `gpus`, of the reservations, of the CDI names in `devices`, and of `runtime`.
 pub(super) fn requests(service: &Service) -> Result<Vec<DeviceRequest>, Fault> {
     let mut requests = Vec::new();
     for gpus in &service.gpus {
@@ -61,7 +67,50 @@ pub(super) fn requests(service: &Service) -> Result<Vec<DeviceRequest>, Fault> {
             ..DeviceRequest::default()
         });
     }
+
+    if service.runtime == NVIDIA && !chooses_gpus(service) {
+        requests.extend(
+            visible_gpus(service)
+                .map_err(|fault| fault.within(VISIBLE_DEVICES).within("environment"))?,
+        );
+    }
     Ok(requests)
+}
+
+/// Reports whether a key other than `runtime` says which GPUs a service gets, even if that is none.
+fn chooses_gpus(service: &Service) -> bool {
+    let reservations = service.deploy().resources.reservations.as_ref();
+    let mut cdi_names = service
+        .devices
+        .iter()
+        .filter_map(|device| split_name(&device.source));
+
+    !service.gpus.is_empty()
+        || reservations.is_some_and(|reserved| !reserved.devices.is_empty())
+        || cdi_names.any(|(kind, _)| kind.ends_with("/gpu"))
+}
+
+/// Returns the request that `runtime: nvidia` stands for. Without the variable that is all GPUs, which is its value in
+/// CUDA's images. Source: NVIDIA Container Toolkit, "GPU Enumeration".
+fn visible_gpus(service: &Service) -> Result<Option<DeviceRequest>, Fault> {
+    let visible = service.environment.get(VISIBLE_DEVICES);
+    let device_ids = match visible.and_then(Option::as_deref) {
+        None | Some("all") => Vec::new(),
+        Some("" | "void") => return Ok(None),
+        Some("none") => {
+            return Err(Fault::new(
+                "a task gets the driver's libraries only with a GPU; write all, or void for neither",
+            ));
+        }
+        Some(ids) => vec![ids.to_owned()],
+    };
+
+    let written = model::DeviceRequest {
+        driver: NVIDIA.to_owned(),
+        device_ids,
+        ..model::DeviceRequest::default()
+    };
+    request(&written, true)
 }
 
 /// Returns `None` for a count of 0, by which files turn their GPUs off.

@@ -52,8 +52,10 @@ fn tmpfs_entries(service: &Service) -> Vec<(&'static str, String)> {
     for entry in &service.tmpfs {
         entries.push(("tmpfs", entry.clone()));
     }
+    // As with Docker, a task in the node's IPC namespace has the node's `/dev/shm`, whatever size it asks for.
     if let Some(size) = &service.shm_size
         && size != "0"
+        && service.ipc != "host"
     {
         entries.push(("shm_size", format!("/dev/shm:size={size},mode=1777")));
     }

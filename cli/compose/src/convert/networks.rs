@@ -95,9 +95,10 @@ pub(super) fn link_aliases<'a>(
         for link in &service.links {
             let (target, alias) = link.split_once(':').unwrap_or((link, link));
             if !services.contains_key(target) {
-                reader.warn(format!(
-                    "{key} links to {target}, which is not a service of this stack; remove it from links"
-                ));
+                let reason = format!(
+                    "{target} is not an active service of this stack; turn on its profile, or remove the link"
+                );
+                return Err(Fault::new(reason).within("links").in_service(key));
             }
 
             for network in attached(service) {
@@ -135,7 +136,7 @@ pub(super) fn attachments(
             ..NetworkAttachment::default()
         }]);
     }
-    check_network_mode(context, key, service).map_err(|fault| fault.within("network_mode"))?;
+    check_network_mode(service).map_err(|fault| fault.within("network_mode"))?;
 
     let mut attachments = Vec::new();
     for network in attached(service) {
@@ -204,23 +205,18 @@ fn attached(service: &Service) -> impl Iterator<Item = &str> {
     named.chain(has_default.then_some(DEFAULT))
 }
 
-fn check_network_mode(context: &Context<'_>, key: &str, service: &Service) -> Result<(), Fault> {
+fn check_network_mode(service: &Service) -> Result<(), Fault> {
     match service.network_mode.as_str() {
         // The stack's default network takes the place of the engine's.
         "" | "bridge" | DEFAULT => Ok(()),
-        // Compose refuses the two keys together, so the file was written for Swarm.
-        _ if !service.networks.is_empty() => {
-            context.warn(
-                key,
-                "ignoring network_mode, as the service has networks; remove one of the two",
-            );
-            Ok(())
-        }
         // The other container is often a VPN, which this one's traffic would bypass if the key were ignored.
         mode if mode.contains(':') => Err(Fault::new(
             "a task cannot share the network of another container, and without it this one would connect directly; \
              run both processes in one container, or run these two with 'docker compose' on a machine with Docker \
              Engine",
+        )),
+        "host" | "none" => Err(Fault::new(
+            "this key and networks exclude each other; remove one of the two",
         )),
         mode => Err(Fault::new(format!(
             "expected host, none or bridge; to join the network {mode}, list it under networks"

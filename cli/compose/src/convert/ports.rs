@@ -11,19 +11,17 @@ use crate::model::{Labels, Port, Service};
 
 /// Returns the ports of a service's spec, and adds their address labels. A label in the file takes precedence.
 pub(super) fn convert(
-    context: &Context<'_>,
-    key: &str,
+    _context: &Context<'_>,
+    _key: &str,
     service: &Service,
     labels: &mut Labels,
 ) -> Result<Vec<PortConfig>, Fault> {
     if let Some(network) = networks::node_network(service) {
-        if service.ports.iter().any(is_mapped) {
-            context.warn(
-                key,
-                &format!(
-                    "ports have no effect with network_mode: {network}; remove one of the two"
-                ),
-            );
+        if let Some(port) = service.ports.iter().find(|port| is_mapped(port)) {
+            return Err(Fault::new(format!(
+                "port {} cannot get another number or an address with network_mode: {network}; remove one of the two",
+                port.target
+            )));
         }
         return Ok(Vec::new());
     }
@@ -63,7 +61,7 @@ pub(super) fn convert(
 
         if !labelled.contains(&published) {
             let settings = PortSettings {
-                address: common_address(context, key, published, &entries)?,
+                address: common_address(published, &entries)?,
                 ..PortSettings::default()
             };
             labels.extend(settings.labels(published));
@@ -81,9 +79,9 @@ pub(super) fn convert(
     Ok(ports.into_iter().map(port_config).collect())
 }
 
-/// Reports whether a port asks for more than publishing its own number on all addresses.
+/// Reports whether a port asks for a number other than its own, or for one address.
 fn is_mapped(port: &Port) -> bool {
-    port.published != Some(port.target) || port.host_ip.is_some()
+    port.published.is_some_and(|number| number != port.target) || port.host_ip.is_some()
 }
 
 fn port_config(port: &Port) -> PortConfig {
@@ -97,22 +95,10 @@ fn port_config(port: &Port) -> PortConfig {
 }
 
 /// Returns the address for a port that may be listed several times; `None` means all addresses.
-fn common_address(
-    context: &Context<'_>,
-    key: &str,
-    port: PublishedPort,
-    entries: &[&Port],
-) -> Result<Option<IpAddr>, Fault> {
+fn common_address(port: PublishedPort, entries: &[&Port]) -> Result<Option<IpAddr>, Fault> {
     let addresses: BTreeSet<Option<IpAddr>> = entries.iter().map(|port| port.host_ip).collect();
     match Vec::from_iter(addresses)[..] {
         [address] => Ok(address),
-        [Some(v4 @ IpAddr::V4(_)), Some(v6 @ IpAddr::V6(_))] => {
-            context.warn(
-                key,
-                &format!("port {port} is open on {v4} and not on {v6}, as a port has one address; remove one"),
-            );
-            Ok(Some(v4))
-        }
         _ => Err(Fault::new(format!(
             "port {port} can be published on one address or on all; keep one of its entries"
         ))),

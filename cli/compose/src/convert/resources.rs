@@ -2,7 +2,7 @@
 //! other container settings. `deploy` takes precedence.
 
 use shoal_protocol::spec::{GenericResource, Limits, Maybe, Reservations, Resources};
-use shoal_protocol::text::units::NanoCpus;
+use shoal_protocol::text::units::{Bytes, NanoCpus};
 
 use crate::error::Fault;
 use crate::model::Service;
@@ -11,8 +11,11 @@ use crate::model::Service;
 const CPU_PERIOD_MICROS: u64 = 100_000;
 
 pub(super) fn convert(service: &Service) -> Result<Resources, Fault> {
+    let limits = limits(service)?;
+    check_swap(service, limits.memory_bytes).map_err(|fault| fault.within("memswap_limit"))?;
+
     Ok(Resources {
-        limits: limits(service)?,
+        limits,
         reservations: reservations(service)?,
         ..Resources::default()
     })
@@ -37,6 +40,27 @@ fn limits(service: &Service) -> Result<Maybe<Limits>, Fault> {
         memory_bytes: memory.map_or(0, |size| size.bytes),
         pids: pids.and_then(|pids| pids.try_into().ok()).unwrap_or(0),
     }))
+}
+
+/// Fails unless `memswap_limit` is Docker's default, which tasks have: twice the memory limit, or none without one.
+fn check_swap(service: &Service, memory_bytes: u64) -> Result<(), Fault> {
+    let Some(value) = &service.memswap_limit else {
+        return Ok(());
+    };
+
+    let text = value
+        .as_str()
+        .map_or_else(|| value.to_string(), str::to_owned);
+    let bytes = match text.as_str() {
+        "-1" if memory_bytes == 0 => return Ok(()),
+        text => text.parse().ok().map(|Bytes(bytes)| bytes),
+    };
+    if bytes == Some(0) || bytes == Some(memory_bytes.saturating_mul(2)) {
+        return Ok(());
+    }
+    Err(Fault::new(
+        "a task may swap as much as its memory limit; remove the key, and turn off swap on the nodes to forbid it",
+    ))
 }
 
 fn reservations(service: &Service) -> Result<Maybe<Reservations>, Fault> {

@@ -69,6 +69,9 @@ pub(crate) struct Service {
     pub(crate) credential_spec: json::Unsupported,
     pub(crate) devices: Vec<Device>,
     pub(crate) gpus: Vec<DeviceRequest>,
+    pub(crate) runtime: String,
+    pub(crate) pid: String,
+    pub(crate) ipc: String,
     pub(crate) isolation: Isolation,
     pub(crate) sysctls: Labels,
 
@@ -76,6 +79,8 @@ pub(crate) struct Service {
     pub(crate) cpu_quota: Option<i64>,
     pub(crate) cpu_period: Option<i64>,
     pub(crate) mem_limit: Option<Size>,
+    /// A size or a number, as it is written.
+    pub(crate) memswap_limit: Option<serde_json::Value>,
     pub(crate) mem_reservation: Option<Size>,
     /// A negative number means no limit.
     pub(crate) pids_limit: Option<i64>,
@@ -213,7 +218,6 @@ pub(crate) struct Reference {
 #[serde(default)]
 pub(crate) struct Attachment {
     pub(crate) aliases: Vec<String>,
-    pub(crate) ipv4_address: Option<String>,
     pub(crate) driver_opts: Labels,
 }
 

@@ -6,7 +6,7 @@ use serde_json::Value as Json;
 
 use crate::error::Fault;
 use crate::schema::{Field, Kind, Support, find};
-use crate::tree::{entries, items};
+use crate::tree::{entries, items, text};
 
 /// A key that a deployment cannot honor.
 #[derive(Debug, Clone)]
@@ -38,8 +38,11 @@ pub(super) fn list(object: &Json, fields: &[Field]) -> Vec<Unsupported> {
 
         match field.support {
             Support::Supported => {}
-            // Tasks have namespaces of their own anyway.
-            Support::Ignored(_) if value == "private" || value == "shareable" => {}
+            Support::Only(values, _) if values.contains(&text(value)) => {}
+            Support::Only(_, remedy) => {
+                let fault = Fault::new(format!("'{}' is not supported: {remedy}", text(value)));
+                found.push(Unsupported::Refused(fault.within(key)));
+            }
             Support::Ignored(remedy) => found.push(Unsupported::Ignored {
                 key: field.name,
                 remedy,

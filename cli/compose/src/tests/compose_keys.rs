@@ -55,6 +55,14 @@ fn keys_of_compose_reach_the_spec_without_a_warning() {
             "/ContainerSpec/Mounts/0/Source",
             json!("/b"),
         ),
+        ("pid: host", "/ContainerSpec/PidMode", json!("host")),
+        ("ipc: host", "/ContainerSpec/IpcMode", json!("host")),
+        ("ipc: shareable", "/ContainerSpec/IpcMode", Json::Null),
+        (
+            "ipc: host\nshm_size: 1g",
+            "/ContainerSpec/Mounts",
+            Json::Null,
+        ),
         ("privileged: true", "/ContainerSpec/Privileged", json!(true)),
         (
             "devices: ['/dev/a:r']",
@@ -141,10 +149,115 @@ fn keys_of_compose_reach_the_spec_without_a_warning() {
 }
 
 #[test]
+fn nvidias_runtime_asks_for_the_gpus_that_it_would_provide() {
+    let all = json!([{"Driver": "nvidia", "Count": -1}]);
+    for (keys, want) in [
+        ("", all.clone()),
+        ("environment: [NVIDIA_VISIBLE_DEVICES]", all.clone()),
+        ("environment: [NVIDIA_VISIBLE_DEVICES=all]", all),
+        (
+            "environment: ['NVIDIA_VISIBLE_DEVICES=0,GPU-a']",
+            json!([{"Driver": "nvidia", "DeviceIDs": ["0", "GPU-a"]}]),
+        ),
+        (
+            "environment: [NVIDIA_VISIBLE_DEVICES=nvidia.com/gpu=1]",
+            json!([{"DeviceIDs": ["nvidia.com/gpu=1"]}]),
+        ),
+        ("environment: [NVIDIA_VISIBLE_DEVICES=void]", Json::Null),
+        ("environment: [NVIDIA_VISIBLE_DEVICES=]", Json::Null),
+        (
+            "environment: [NVIDIA_VISIBLE_DEVICES=all]\ngpus: [{count: 1}]",
+            json!([{"Count": 1}]),
+        ),
+        (
+            "deploy: {resources: {reservations: {devices: [{count: 0, capabilities: [gpu]}]}}}",
+            Json::Null,
+        ),
+        (
+            "devices: [nvidia.com/gpu=1]",
+            json!([{"DeviceIDs": ["nvidia.com/gpu=1"]}]),
+        ),
+    ] {
+        let case = Case::of(&[&web(&format!("runtime: nvidia\n{keys}"))]);
+        assert_eq!(case.container()["DeviceRequests"], want, "{keys}");
+        case.assert_warning("");
+    }
+}
+
+#[test]
+fn a_key_that_confines_or_that_the_program_needs_is_never_ignored() {
+    for (keys, path) in [
+        (
+            "security_opt: [no-new-privileges, seccomp=own.json]",
+            "security_opt[1]",
+        ),
+        ("security_opt: ['apparmor:own']", "security_opt[0]"),
+        ("security_opt: ['label=type:own_t']", "security_opt[0]"),
+        ("runtime: runsc", "runtime"),
+        (
+            "runtime: nvidia\nenvironment: [NVIDIA_VISIBLE_DEVICES=none]",
+            "environment.NVIDIA_VISIBLE_DEVICES",
+        ),
+        ("gpus: [{options: {a: b}}]", "gpus[0].options"),
+        ("pid: service:db", "pid"),
+        ("ipc: container:db", "ipc"),
+        ("ipc: none", "ipc"),
+        ("uts: host", "uts"),
+        ("cgroup: host", "cgroup"),
+        ("cgroup_parent: small", "cgroup_parent"),
+        ("userns_mode: keep-id", "userns_mode"),
+        ("mem_limit: 64m\nmemswap_limit: 64m", "memswap_limit"),
+        ("mem_limit: 64m\nmemswap_limit: -1", "memswap_limit"),
+        ("storage_opt: {size: 1G}", "storage_opt"),
+        ("blkio_config: {weight: 10}", "blkio_config"),
+        ("cpu_rt_runtime: 400ms", "cpu_rt_runtime"),
+        ("device_cgroup_rules: ['c 1:3 r']", "device_cgroup_rules"),
+        ("domainname: a.example", "domainname"),
+        ("external_links: [db]", "external_links"),
+        ("links: [db]", "links"),
+        ("mac_address: '02:00:00:00:00:01'", "mac_address"),
+        (
+            "networks: {default: {ipv4_address: 10.0.0.9}}",
+            "networks.default.ipv4_address",
+        ),
+        (
+            "networks: {default: {ipv6_address: 'fd00::9'}}",
+            "networks.default.ipv6_address",
+        ),
+        (
+            "networks: {default: {interface_name: lan}}",
+            "networks.default.interface_name",
+        ),
+        ("network_mode: none\nnetworks: [default]", "network_mode"),
+        (
+            "network_mode: service:vpn\nnetworks: [default]",
+            "network_mode",
+        ),
+        ("network_mode: host\nports: ['81:80']", "ports"),
+        ("network_mode: host\nports: ['127.0.0.1:80:80']", "ports"),
+        ("ports: ['[::1]:80:80', '127.0.0.1:80:80']", "ports"),
+    ] {
+        let refusal = Case::of(&[&web(keys)]).refusal();
+        assert!(
+            refusal.contains(&format!("services.web.{path}: ")),
+            "{refusal}"
+        );
+
+        let inactive = web(&format!("profiles: [off]\n{keys}")) + "  other: {image: a}";
+        Case::of(&[&inactive]).assert_warning("");
+    }
+
+    let refusal = Case::of(&[&web("ipc: host\nsysctls: [kernel.shmmax=1]")]).refusal();
+    assert!(
+        refusal.contains("not allowed in the host's IPC namespace"),
+        "{refusal}"
+    );
+}
+
+#[test]
 fn a_port_is_published_once() {
     for (ports, want) in [
         ("'0.0.0.0:80:80', '[::]:80:80', '80:80/tcp'", "'80:80'"),
-        ("'[::1]:80:80', '127.0.0.1:80:80'", "'127.0.0.1:80:80'"),
         ("{target: 80, published: 8000-8001}", "'8000:80', '8001:80'"),
     ] {
         let [got, want] =

@@ -7,6 +7,11 @@ fn traefiks_labels_get_the_label_that_replaces_them() {
     let rule = |rule: &str, more: &str| {
         format!("labels: {{traefik.http.routers.r.rule: '{rule}', {more}}}")
     };
+    let placed = |constraint: &str| {
+        format!(
+            "labels: [traefik.enable=true]\ndeploy: {{placement: {{constraints: [{constraint}]}}}}"
+        )
+    };
     let port = "traefik.http.services.s.loadbalancer.server.port: 8080";
     for (keys, want) in [
         (
@@ -26,7 +31,7 @@ fn traefiks_labels_get_the_label_that_replaces_them() {
         ),
         (
             rule("Host(`a.example`) && ClientIP(`10.0.0.0/8`)", port),
-            "Swarm provider. The label shoal.http.8080=a.example needs",
+            "node.hostname==NAME. The label shoal.http.8080=a.example needs",
         ),
         (
             rule(
@@ -42,24 +47,45 @@ fn traefiks_labels_get_the_label_that_replaces_them() {
         ("labels: [traefik.enable=false]".to_owned(), ""),
         ("deploy: {labels: [traefik.enable=true]}".to_owned(), ""),
         (rule("Host(`a.example`)", "shoal.http.80: a.example"), ""),
+        (placed("node.hostname == n1"), ""),
+        (placed("node.hostname != n1"), "shoal.http.PORT=HOST"),
+        (placed("node.role == worker"), "shoal.http.PORT=HOST"),
     ] {
-        Case::of(&[&web(&keys)]).assert_warning(want);
+        assert_refusal(&keys, want);
     }
 }
 
+/// Asserts that a service is refused with this text; for an empty text, that it is accepted without a warning.
+fn assert_refusal(keys: &str, want: &str) {
+    let case = Case::of(&[&web(keys)]);
+    if want.is_empty() {
+        return case.assert_warning("");
+    }
+    let refusal = case.refusal();
+    assert!(refusal.contains(want), "{keys}: {refusal}");
+}
+
 #[test]
-fn a_socket_or_port_that_hides_something_is_named_until_the_remedy_is_taken() {
+fn a_service_with_dockers_socket_has_to_say_where_it_runs() {
     let socket = "volumes: ['/var/run/docker.sock:/var/run/docker.sock:ro']";
     for (keys, want) in [
         (
             socket,
-            "docker.sock shows only the containers of the task's own node",
+            "volumes[0]: Docker's socket shows only the containers of the task's own node",
         ),
         (&format!("{socket}\ndeploy: {{mode: global}}"), ""),
         (
             &format!("{socket}\ndeploy: {{placement: {{constraints: [node.role==manager]}}}}"),
             "",
         ),
+    ] {
+        assert_refusal(keys, want);
+    }
+}
+
+#[test]
+fn a_port_that_hides_its_clients_is_named_until_the_remedy_is_taken() {
+    for (keys, want) in [
         (
             "ports: ['25:2525', '587:587', '80:80']",
             "on port 25, 587 every client",
@@ -76,31 +102,6 @@ fn a_socket_or_port_that_hides_something_is_named_until_the_remedy_is_taken() {
         ("ports: ['127.0.0.1:25:25', '1025:25', '80:80']", ""),
     ] {
         Case::of(&[&web(keys)]).assert_warning(want);
-    }
-}
-
-#[test]
-fn the_remedy_for_a_fixed_address_fits_its_use() {
-    for (keys, want) in [
-        (
-            "environment: ['DB=tcp://10.0.0.9:5432']",
-            "replace it with web in the settings of app",
-        ),
-        (
-            "environment: [DB=10.0.0.90]",
-            "replace it with web in any mounted file",
-        ),
-        (
-            "extra_hosts: ['db:10.0.0.9']",
-            "in the extra_hosts of app an alias of web",
-        ),
-        (
-            "dns: 10.0.0.9",
-            "publish port 53 of web, and give app a node's address",
-        ),
-    ] {
-        let file = web("networks: {default: {ipv4_address: 10.0.0.9}}");
-        Case::of(&[&format!("{file}  app: {{image: a, {keys}}}")]).assert_warning(want);
     }
 }
 

@@ -46,14 +46,15 @@ fn env_files_are_applied_after_merging() {
 }
 
 #[test]
-fn an_env_file_is_raw_on_request_or_if_only_swarm_can_read_it() {
+fn an_env_file_is_raw_only_on_request() {
     let case =
         Case::of(&[&web("env_file: [{path: e, format: raw}]")]).with("/srv/app/e", "A=\"$x\" ");
     assert_eq!(case.container()["Env"], json!(["A=\"$x\" "]));
     for line in ["A=\"open", "A=x${", "a/b=1"] {
         let case = Case::of(&[&web("env_file: e")]).with("/srv/app/e", line);
+        assert!(case.refusal().contains("format: raw"), "{line}");
+        let case = Case::of(&[&web("env_file: [{path: e, format: raw}]")]).with("/srv/app/e", line);
         assert_eq!(case.container()["Env"], json!([line]));
-        assert!(case.warnings().contains("format: raw"), "{line}");
     }
 }
 
@@ -69,18 +70,22 @@ fn a_cut_password_is_reported_without_being_printed() {
 }
 
 #[test]
-fn no_word_of_a_command_is_dropped_in_silence() {
-    for (line, want, warning) in [
-        ("a #b c", json!(["a", "#b", "c"]), ""),
-        ("a 'b; c'", json!(["a", "b; c"]), ""),
-        ("a `b", json!(["a", "`b"]), ""),
-        ("a && b", json!(["a", "&&", "b"]), "no shell runs it"),
-        ("a # note\n#--off\nb", json!(["a", "b"]), "has a comment"),
-        ("a\u{a0}b", json!(["a\u{a0}b"]), "no-break space"),
+fn a_command_that_needs_a_shell_is_refused() {
+    for (line, want) in [
+        ("a #b c", Ok(json!(["a", "#b", "c"]))),
+        ("a 'b; c'", Ok(json!(["a", "b; c"]))),
+        ("a `b", Ok(json!(["a", "`b"]))),
+        ("a 'b\u{a0}c'", Ok(json!(["a", "b\u{a0}c"]))),
+        ("a && b", Err("has '&', but no shell runs it")),
+        ("a # note\n#--off\nb", Err("has a comment")),
+        ("a\u{a0}b", Err("no-break space")),
+        ("a \u{a0}b", Err("no-break space")),
     ] {
         let case = Case::of(&[&web(&format!("command: {}", json!(line)))]);
-        assert_eq!(case.container()["Args"], want);
-        case.assert_warning(warning);
+        match want {
+            Ok(words) => assert_eq!(case.container()["Args"], words),
+            Err(reason) => assert!(case.refusal().contains(reason), "{line}"),
+        }
     }
 }
 

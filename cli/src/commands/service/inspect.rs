@@ -318,6 +318,11 @@ fn settings(text: &mut String, settings: &ContainerSpec) -> std::fmt::Result {
     if settings.privileged {
         writeln!(text, " Privileged:\ttrue")?;
     }
+    for (name, mode) in [("PID", settings.pid_mode), ("IPC", settings.ipc_mode)] {
+        if mode.is_host() {
+            writeln!(text, " {name} Mode:\thost")?;
+        }
+    }
 
     if !settings.devices.is_empty() || !settings.device_requests.is_empty() {
         writeln!(text, "Devices:")?;

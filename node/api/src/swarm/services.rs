@@ -354,6 +354,10 @@ impl Api {
             let level = self.backend.snapshot(SnapshotQuery::default()).await?.level;
             level.require(Level::CDI_DEVICES, "a GPU or another CDI device")?;
         }
+        if let Some(setting) = spec.task_template.container_spec.host_namespace() {
+            let level = self.backend.snapshot(SnapshotQuery::default()).await?.level;
+            level.require(Level::HOST_NAMESPACES, setting)?;
+        }
 
         self.check_routes(&spec, before).await?;
         self.with_network_ids(spec.checked()?).await

@@ -123,6 +123,8 @@ fn host_config(
         mounts: Some(mounts),
         tmpfs: Some(tmpfs),
         privileged: Some(settings.privileged),
+        pid_mode: settings.pid_mode.is_host().then(|| "host".to_owned()),
+        ipc_mode: settings.ipc_mode.is_host().then(|| "host".to_owned()),
         devices: (!settings.devices.is_empty())
             .then(|| settings.devices.iter().map(device).collect()),
         device_requests: cdi_request(plan).map(|request| vec![request]),

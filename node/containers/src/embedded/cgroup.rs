@@ -246,6 +246,28 @@ pub fn kill(group: &str) -> io::Result<()> {
     Ok(())
 }
 
+/// Kills every process of a group and of its descendants, and blocks until all have exited. The group remains, with its
+/// counters. Succeeds if there is no such group.
+pub fn drain(group: &str) -> io::Result<()> {
+    let deadline = Instant::now() + DRAIN_TIMEOUT;
+    loop {
+        for root in hierarchies()? {
+            for descendant in descendants(&root.join(group)) {
+                kill_all(&descendant)?;
+            }
+        }
+        kill(group)?;
+
+        match processes(group) {
+            Ok(left) if left.is_empty() => return Ok(()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            Err(error) => return Err(error),
+            Ok(_) if Instant::now() >= deadline => return Err(io::ErrorKind::TimedOut.into()),
+            Ok(_) => std::thread::sleep(Duration::from_millis(2)),
+        }
+    }
+}
+
 /// Kills every process of a group, and removes the group from every hierarchy. Blocks. Succeeds if there is no such
 /// group.
 pub fn remove(group: &str) -> io::Result<()> {

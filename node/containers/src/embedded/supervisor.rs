@@ -139,6 +139,11 @@ fn supervise(directory: &BundleDir) -> Result<(), SuperviseError> {
         .as_ref()
         .map(|policy| health::Monitor::new(directory, &bundle.cgroup, policy));
     let status = wait(pid, streams, &mut termination, health);
+    // The kernel kills the other processes only in a PID namespace of the container's own. They must be gone before
+    // the exit is recorded, because a successor may start then. The removal of the cgroup reports a failure.
+    if bundle.plan.spec.pid_mode.is_host() {
+        let _ = cgroup::drain(&bundle.cgroup);
+    }
 
     record_exit(directory, &bundle, &termination, status)
         .map_err(failed("failed to record the exit status"))?;

@@ -1,6 +1,7 @@
 //! Exec: programs have the restrictions of their container, and exit with it.
 
 use shoal_containers::driver::exec::{Program, StdioStream, TerminalSize};
+use shoal_protocol::spec::container::NamespaceMode;
 use tokio_util::sync::CancellationToken;
 
 use super::health::processes;
@@ -312,6 +313,45 @@ fn programs_outlive_the_daemon_and_not_their_container() {
         ensure!(run(&driver, &plan, &program("echo again"), "").await?.1 == "again\n");
         driver.remove(plan.task).await?;
         ensure!(processes(&hang)? == 0, "it outlived its container");
+        node.close(driver).await
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_container_in_the_namespaces_of_its_node_is_entered_listed_and_killed() {
+    isolated(async {
+        let (node, driver) = Node::new().await?;
+        let mut plan = node.plan(1, "sleep 1717 & wait");
+        plan.spec.pid_mode = NamespaceMode::Host;
+        plan.spec.ipc_mode = NamespaceMode::Host;
+        plan.spec.init = Some(true);
+        start(&driver, &plan).await?;
+
+        let line = "sleep 1718 >/dev/null 2>&1 & for ns in pid ipc; do busybox readlink /proc/self/ns/$ns; done";
+        let (_, output, _) = run(&driver, &plan, &program(line), "").await?;
+        let pid = fs::read_link("/proc/self/ns/pid")?;
+        let ipc = fs::read_link("/proc/self/ns/ipc")?;
+        ensure!(
+            output == format!("{}\n{}\n", pid.display(), ipc.display()),
+            "{output}"
+        );
+
+        // These are the init process, the shell and two that sleep, and none of the node's.
+        let deadline = Instant::now() + TIMEOUT;
+        while processes("sleep 1717")? + processes("sleep 1718")? < 2 {
+            ensure!(Instant::now() < deadline, "the programs did not start");
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        let listed = driver.processes(plan.task, "").await?;
+        ensure!(listed.rows.len() == 4, "{listed:?}");
+
+        let supervisor = node.state(&plan)?.supervisor;
+        supervisor.signal(rustix::process::Signal::KILL)?;
+        tokio::time::timeout(TIMEOUT, driver.wait(plan.task)).await??;
+        ensure!(processes("sleep 1717")? + processes("sleep 1718")? == 0);
+
+        driver.remove(plan.task).await?;
         node.close(driver).await
     });
 }

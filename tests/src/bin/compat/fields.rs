@@ -220,7 +220,9 @@ mod tests {
     fn every_field_that_is_taken_is_tried() {
         // Fields that exclude others in the service, fields that are newer than the engine to compare with, and
         // those that only shoal has.
-        const OTHERS: [&str; 23] = [
+        const OTHERS: [&str; 25] = [
+            "PidMode",
+            "IpcMode",
             "DeviceRequests",
             "Driver",
             "DeviceIDs",

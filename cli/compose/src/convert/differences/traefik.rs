@@ -1,10 +1,14 @@
-//! Translates the labels of Traefik's Docker provider into advice. Source: Traefik 3, "Docker: Routing Configuration".
+//! Refuses the labels of Traefik's Docker provider, and translates them into the remedy. Source:
+//! Traefik 3, "Docker: Routing Configuration".
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_protocol::http::labels::{PREFIX, of_routes, parse_name};
-use shoal_protocol::spec::ServiceSpec;
+use shoal_protocol::spec::constraint::ConstraintKey;
+use shoal_protocol::spec::{Constraint, ServiceSpec};
 
+use super::runs_on_every_node;
+use crate::error::Fault;
 use crate::model::{Labels, Service};
 
 /// What a router's rule matches.
@@ -15,14 +19,17 @@ struct Rule {
     has_more: bool,
 }
 
-/// Returns a warning if a service has Traefik labels only on its containers.
-pub(super) fn warning(service: &Service, spec: &ServiceSpec) -> Option<String> {
+/// Fails if a service has Traefik labels only on its containers, and may run on another node than Traefik.
+pub(super) fn check(service: &Service, spec: &ServiceSpec) -> Result<(), Fault> {
     let labels = traefik_labels(&service.labels);
     let is_disabled = labels.get("enable").is_some_and(|value| value == "false");
     let has_other_route =
         !traefik_labels(&spec.labels).is_empty() || of_routes(&spec.labels).count() > 0;
     if labels.is_empty() || is_disabled || has_other_route {
-        return None;
+        return Ok(());
+    }
+    if runs_on_every_node(spec) || is_pinned(spec) {
+        return Ok(());
     }
 
     let mut routes: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
@@ -45,16 +52,31 @@ pub(super) fn warning(service: &Service, spec: &ServiceSpec) -> Option<String> {
 
     let replacements = route_labels(routes);
     let problem = "Traefik finds these labels only if it happens to run on the same node";
-    let swarm = "move them to deploy.labels and give Traefik its Swarm provider";
+    let keep = "move them to deploy.labels and give Traefik its Swarm provider, or give both services the constraint \
+                node.hostname==NAME";
     // A middleware may provide authentication, so advice that drops it would expose the site.
-    Some(if has_more {
+    Err(Fault::new(if has_more {
         format!(
-            "{problem}; {swarm}. The label {replacements} needs no Traefik, but has none of its middlewares and \
+            "{problem}; {keep}. The label {replacements} needs no Traefik, but has none of its middlewares and \
              further rules"
         )
     } else {
-        format!("{problem}; replace Traefik by the label {replacements}, or {swarm}")
-    })
+        format!("{problem}; replace Traefik by the label {replacements}, or {keep}")
+    }))
+}
+
+/// Reports whether a constraint names the one node on which a service runs.
+fn is_pinned(spec: &ServiceSpec) -> bool {
+    let written = spec.task_template.placement.constraints.iter();
+    written
+        .filter_map(|text| text.parse::<Constraint>().ok())
+        .any(|constraint| {
+            constraint.equal
+                && matches!(
+                    constraint.key,
+                    ConstraintKey::NodeId | ConstraintKey::Hostname
+                )
+        })
 }
 
 /// Formats shoal's route labels for the names of each port, or a placeholder if there are none.

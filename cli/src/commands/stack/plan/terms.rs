@@ -8,7 +8,7 @@ use super::diff::Change;
 use crate::commands::tasks::image_name;
 
 /// The Compose key for each field of Docker's API. The first row whose field is a prefix of a path applies.
-const KEYS: [(&str, &str); 25] = [
+const KEYS: [(&str, &str); 27] = [
     ("TaskTemplate.ContainerSpec.Args", "command"),
     ("TaskTemplate.ContainerSpec.Command", "entrypoint"),
     ("TaskTemplate.ContainerSpec.Dir", "working_dir"),
@@ -20,6 +20,8 @@ const KEYS: [(&str, &str); 25] = [
     ("TaskTemplate.ContainerSpec.CapabilityDrop", "cap_drop"),
     ("TaskTemplate.ContainerSpec.Privileges", "security_opt"),
     ("TaskTemplate.ContainerSpec.DNSConfig", "dns"),
+    ("TaskTemplate.ContainerSpec.PidMode", "pid"),
+    ("TaskTemplate.ContainerSpec.IpcMode", "ipc"),
     ("TaskTemplate.ContainerSpec.", ""),
     (
         "TaskTemplate.Resources.Limits.MemoryBytes",

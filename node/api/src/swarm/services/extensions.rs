@@ -1,4 +1,5 @@
-//! Keeps `Privileged`, `Devices` and `DeviceRequests` across updates by clients that do not know these extensions of Swarm's spec.
+//! Keeps `Privileged`, `Devices`, `DeviceRequests`, `PidMode` and `IpcMode` across updates by clients that do not know
+//! these extensions of Swarm's spec.
 //!
 //! Such a client drops unknown fields when it reads a spec, so `docker service scale` would replace all tasks by ones
 //! without their devices.
@@ -41,12 +42,20 @@ pub(super) fn keep_omitted(
             .clone_from(&current.device_requests);
         kept.push("keeps its CDI devices");
     }
+    if current.pid_mode.is_host() && is_dropped("PidMode", Level::HOST_NAMESPACES) {
+        container.pid_mode = current.pid_mode;
+        kept.push("stays in its node's PID namespace");
+    }
+    if current.ipc_mode.is_host() && is_dropped("IpcMode", Level::HOST_NAMESPACES) {
+        container.ipc_mode = current.ipc_mode;
+        kept.push("stays in its node's IPC namespace");
+    }
 
     if kept.is_empty() {
         return None;
     }
     Some(format!(
-        "the service {}; run 'shoal service update' to change that",
+        "the service {}; use shoal's own client to change that",
         kept.join(" and ")
     ))
 }
@@ -81,6 +90,26 @@ mod tests {
                 want,
                 "{agent}"
             );
+        }
+    }
+
+    #[test]
+    fn a_client_before_0_8_keeps_the_namespaces_of_a_service() {
+        let json = r#"{"TaskTemplate":{"ContainerSpec":{"PidMode":"host","IpcMode":"host"}}}"#;
+        let current = ServiceSpec::read(json).unwrap();
+        let own_pids = r#"{"TaskTemplate":{"ContainerSpec":{"PidMode":""}}}"#;
+        for (agent, body, want) in [
+            ("Docker-Client/28.2.2", "{}", [true, true]),
+            ("shoal/0.7.0", "{}", [true, true]),
+            ("shoal/0.8.0", "{}", [false, false]),
+            ("curl/8", own_pids, [false, true]),
+        ] {
+            let headers = HeaderMap::from_iter([(USER_AGENT, agent.parse().unwrap())]);
+            let mut spec = ServiceSpec::read(body).unwrap();
+            keep_omitted(&mut spec, &current, &headers, body);
+            let container = spec.task_template.container_spec;
+            let got = [container.pid_mode.is_host(), container.ipc_mode.is_host()];
+            assert_eq!(got, want, "{agent}");
         }
     }
 

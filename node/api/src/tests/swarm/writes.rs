@@ -437,14 +437,28 @@ async fn a_misspelt_label_is_stored_with_a_warning_and_a_new_feature_waits_for_i
 #[tokio::test]
 async fn extended_settings_are_refused_by_name_until_the_upgrade_is_finished() {
     let server = Server::start(FakeBackend::new());
-    let body = r#"{"Name":"vpn","TaskTemplate":{"ContainerSpec":{"Image":"a","Privileged":true}}}"#;
-    let (status, message) = server
-        .expect_error(Method::POST, "/services/create", body)
-        .await;
-    assert!(
-        status == 400 && message.starts_with("a privileged service needs shoal 0.3"),
-        "{message}"
-    );
+    for (field, want) in [
+        (
+            r#""Privileged":true"#,
+            "a privileged service needs shoal 0.3",
+        ),
+        (
+            r#""PidMode":"host""#,
+            "a service with 'pid: host' needs shoal 0.8",
+        ),
+        (
+            r#""IpcMode":"host""#,
+            "a service with 'ipc: host' needs shoal 0.8",
+        ),
+    ] {
+        let body = format!(
+            r#"{{"Name":"vpn","TaskTemplate":{{"ContainerSpec":{{"Image":"a",{field}}}}}}}"#
+        );
+        let (status, message) = server
+            .expect_error(Method::POST, "/services/create", body)
+            .await;
+        assert!(status == 400 && message.starts_with(want), "{message}");
+    }
 }
 
 #[tokio::test]

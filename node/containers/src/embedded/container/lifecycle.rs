@@ -83,7 +83,13 @@ fn read_records(directory: &BundleDir) -> io::Result<RunState> {
 }
 
 fn kill_unsupervised(directory: &BundleDir, reason: &str) -> io::Result<RunState> {
-    cgroup::kill(&directory.bundle()?.cgroup)?;
+    let bundle = directory.bundle()?;
+    if bundle.plan.spec.pid_mode.is_host() {
+        // No PID namespace ends the processes that a single pass misses.
+        cgroup::drain(&bundle.cgroup)?;
+    } else {
+        cgroup::kill(&bundle.cgroup)?;
+    }
 
     let record = match directory.write_exit(KILLED_CODE, reason) {
         Ok(record) => record,

@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use shoal_control::task::ContainerPlan;
-use shoal_protocol::spec::{LogDriver, NodeNetwork};
+use shoal_protocol::spec::container::is_ipc_sysctl;
+use shoal_protocol::spec::{ContainerSpec, LogDriver, NodeNetwork};
 
 use crate::driver::DriverError;
 use crate::embedded::supervisor::security::devices::Devices;
@@ -17,18 +18,6 @@ const INIT_PATHS: [&str; 4] = [
     "/usr/libexec/docker/docker-init",
     "/usr/local/bin/docker-init",
     "/usr/bin/tini-static",
-];
-
-/// Kernel parameters that are specific to an IPC namespace. Source: runc, `validate.sysctl`.
-const IPC_SYSCTLS: [&str; 8] = [
-    "kernel.msgmax",
-    "kernel.msgmnb",
-    "kernel.msgmni",
-    "kernel.sem",
-    "kernel.shmall",
-    "kernel.shmmax",
-    "kernel.shmmni",
-    "kernel.shm_rmid_forced",
 ];
 
 /// Upper bound on the files for one stream of a container's output.
@@ -70,7 +59,11 @@ pub fn check(plan: &ContainerPlan) -> Result<(), DriverError> {
             "{setting} is not supported by the embedded driver: use a node with Docker Engine"
         )));
     }
-    if let Some(name) = settings.sysctls.keys().find(|name| !is_namespaced(name)) {
+    if let Some(name) = settings
+        .sysctls
+        .keys()
+        .find(|name| !is_namespaced(name, settings))
+    {
         return Err(DriverError::Invalid(format!(
             "sysctl \"{name}\" is not in a separate kernel namespace"
         )));
@@ -80,10 +73,9 @@ pub fn check(plan: &ContainerPlan) -> Result<(), DriverError> {
     Ok(())
 }
 
-fn is_namespaced(name: &str) -> bool {
+fn is_namespaced(name: &str, settings: &ContainerSpec) -> bool {
     name.starts_with("net.")
-        || name.starts_with("fs.mqueue.")
-        || IPC_SYSCTLS.contains(&name)
+        || (is_ipc_sysctl(name) && !settings.ipc_mode.is_host())
         || name == "kernel.domainname"
 }
 
@@ -285,7 +277,11 @@ mod tests {
             ("kernel.panic", false),
             ("vm.swappiness", false),
         ] {
-            assert_eq!(is_namespaced(name), want, "{name}");
+            assert_eq!(
+                is_namespaced(name, &ContainerSpec::default()),
+                want,
+                "{name}"
+            );
         }
     }
 }

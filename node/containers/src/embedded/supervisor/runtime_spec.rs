@@ -15,7 +15,7 @@ use libcontainer::oci_spec::runtime::{
 };
 use libcontainer::rootfs::utils::is_bind;
 use shoal_fs::read_json;
-use shoal_protocol::spec::container::Ulimit;
+use shoal_protocol::spec::container::{NamespaceMode, Ulimit};
 
 use super::error::{SuperviseError, failed};
 use super::network::etc_files::NETWORK_FILES;
@@ -208,12 +208,15 @@ fn linux(
     devices: &Devices,
     is_cgroup_v2: bool,
 ) -> Result<Linux> {
-    let mut namespaces = vec![
-        LinuxNamespaceType::Pid,
-        LinuxNamespaceType::Ipc,
-        LinuxNamespaceType::Uts,
-        LinuxNamespaceType::Mount,
-    ];
+    let settings = &bundle.plan.spec;
+    let mut namespaces = Vec::new();
+    if !settings.pid_mode.is_host() {
+        namespaces.push(LinuxNamespaceType::Pid);
+    }
+    if !settings.ipc_mode.is_host() {
+        namespaces.push(LinuxNamespaceType::Ipc);
+    }
+    namespaces.extend([LinuxNamespaceType::Uts, LinuxNamespaceType::Mount]);
     if is_cgroup_v2 {
         // Docker's default on the unified hierarchy.
         namespaces.push(LinuxNamespaceType::Cgroup);
@@ -222,7 +225,6 @@ fn linux(
         .into_iter()
         .map(|kind| LinuxNamespaceBuilder::default().typ(kind).build());
 
-    let settings = &bundle.plan.spec;
     let sysctls: HashMap<_, _> = settings
         .sysctls
         .iter()
@@ -288,6 +290,7 @@ fn readonly_paths() -> Vec<String> {
 /// itself.
 fn mounts(directory: &Path, bundle: &Bundle, mounted: &Mounted) -> Result<Vec<Mount>> {
     let mut mounts = default_mounts(bundle.plan.spec.privileged)?;
+    mounts.push(shared_memory(bundle.plan.spec.ipc_mode)?);
 
     let access = if bundle.plan.spec.read_only {
         "ro"
@@ -357,13 +360,19 @@ fn default_mounts(is_privileged: bool) -> Result<Vec<Mount>> {
             "mqueue",
             &["nosuid", "noexec", "nodev"],
         )?,
-        mount(
-            "/dev/shm",
-            "tmpfs",
-            "shm",
-            &["nosuid", "noexec", "nodev", "mode=1777", "size=67108864"],
-        )?,
     ])
+}
+
+/// Returns the mount at `/dev/shm`. Unlike `/dev/mqueue`, it does not follow the IPC namespace by itself. Source: moby,
+/// `setupIPCDirs`.
+fn shared_memory(mode: NamespaceMode) -> Result<Mount> {
+    match mode {
+        NamespaceMode::Private => {
+            let options = ["nosuid", "noexec", "nodev", "mode=1777", "size=67108864"];
+            mount("/dev/shm", "tmpfs", "shm", &options)
+        }
+        NamespaceMode::Host => mount("/dev/shm", "bind", "/dev/shm", &["rbind", "rprivate"]),
+    }
 }
 
 /// Returns a mount in the format of the specification.

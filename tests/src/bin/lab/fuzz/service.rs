@@ -116,6 +116,7 @@ fn container(random: &mut StdRng) -> Value {
         "Configs": [{"ConfigID": "<config>", "ConfigName": "a", "File": {"Name": "/c", "UID": "0", "GID": "0", "Mode": 292}}],
         "Hosts": ["10.0.0.1 h"], "DNSConfig": {"Nameservers": ["10.0.0.1"], "Search": ["x"], "Options": ["ndots:1"]},
         "CapabilityAdd": ["CAP_NET_ADMIN"], "CapabilityDrop": ["CAP_CHOWN"], "OomScoreAdj": 5, "Privileged": false,
+        "PidMode": "private", "IpcMode": "private",
         "Devices": [{"PathOnHost": "/dev/zero", "PathInContainer": "/dev/z", "CgroupPermissions": "r"}],
         "Ulimits": [{"Name": "nofile", "Soft": 100, "Hard": 200}], "Sysctls": {"net.core.somaxconn": "512"},
         "Privileges": if random.random_ratio(1, 4) { json!({"NoNewPrivileges": true}) } else { Value::Null }, "Isolation": "default"});

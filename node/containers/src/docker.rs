@@ -89,6 +89,12 @@ const REMOVAL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Exit code of a process that was killed, for example by the OOM killer.
 const KILLED_CODE: i32 = 137;
 
+/// The exit codes of runc, `env` and shells when a program's interpreter cannot be executed, or refuses its option.
+const EXEC_FAILURE_CODES: [i32; 4] = [1, 2, 127, 255];
+
+/// Timeout for finding the cause of such an exit, after which the exit is reported without one.
+const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// The configuration of a node's Docker driver.
 #[derive(Debug, Clone)]
 pub struct DockerConfig {
@@ -397,6 +403,10 @@ impl DockerDriver {
             if state.and_then(|state| state.oom_killed) == Some(true) {
                 exit.error = "it ran out of memory".to_owned();
             }
+        }
+        if EXEC_FAILURE_CODES.contains(&code) && exit.error.is_empty() {
+            let cause = tokio::time::timeout(DIAGNOSIS_TIMEOUT, self.interpreter_failure(task, id));
+            exit.error = cause.await.ok().flatten().unwrap_or_default();
         }
         exit
     }

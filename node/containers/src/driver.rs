@@ -32,6 +32,7 @@ pub mod container_ops;
 pub mod exec;
 pub(crate) mod image_volumes;
 pub mod images;
+pub(crate) mod interpreter;
 pub mod inventory;
 mod masking;
 pub mod metrics;

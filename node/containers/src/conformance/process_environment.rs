@@ -1,8 +1,13 @@
 //! Conformance tests for the environment of a container's process: standard streams, `/dev`, umask and program lookup.
 
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
+
 use anyhow::{Context, ensure};
 use shoal_control::task::health::HealthStatus::{Healthy, Starting};
+use shoal_protocol::spec::mount::{Mount, MountKind};
 
+use super::mounts::HostDirectory;
 use super::{LogQuery, LogStream, Suite, text, with_timeout};
 
 /// Writes to each stream by its names. Fails if one cannot be opened.
@@ -42,6 +47,7 @@ impl Suite<'_> {
         self.program_lookup()
             .await
             .context("a program that does not exist")?;
+        self.interpreters().await.context("interpreters")?;
         let commands: Vec<&str> = PROBES.iter().map(|(_, command, _)| *command).collect();
         let outputs = self.run_to_end(&self.plan(&commands.join("; "))).await?;
         ensure!(outputs.len() == PROBES.len(), "{outputs:?}");
@@ -74,6 +80,45 @@ impl Suite<'_> {
             ensure!(
                 found.as_ref().err().map(ToString::to_string).as_deref() == want,
                 "{command}: {found:?}"
+            );
+            self.remove(&plan).await?;
+        }
+        Ok(())
+    }
+
+    /// Checks that the error names the cause if a script exists but cannot be executed, and only then.
+    async fn interpreters(&self) -> anyhow::Result<()> {
+        let host = HostDirectory::new()?;
+        let source = host.path("start");
+        for (script, has_init, want) in [
+            ("#!/bin/sh\nexit 1\n", false, ""),
+            ("#!/bin/sh\r\nexit 1\r\n", false, "line ends (CRLF)"),
+            ("#!/bin/env sh\r\nexit 1\r\n", true, "line ends (CRLF)"),
+            (
+                "#!/bin/nosuch -e\n",
+                false,
+                "its interpreter \"/bin/nosuch\"",
+            ),
+        ] {
+            fs::write(&source, script)?;
+            fs::set_permissions(&source, Permissions::from_mode(0o755))?;
+            let mut plan = self.plan("");
+            plan.spec.command = vec!["/opt/start".to_owned()];
+            plan.spec.init = Some(has_init);
+            plan.spec.mounts = vec![Mount {
+                kind: MountKind::Bind,
+                source: source.clone(),
+                target: "/opt/start".to_owned(),
+                ..Mount::default()
+            }];
+
+            let error = match self.start(&plan).await {
+                Ok(_) => with_timeout(self.driver.wait(plan.task)).await?.error,
+                Err(error) => format!("{error:#}"),
+            };
+            ensure!(
+                error.contains(want) && error.is_empty() == want.is_empty(),
+                "{script:?}: {error:?}"
             );
             self.remove(&plan).await?;
         }

@@ -17,7 +17,7 @@ pub fn candidates(name: &str, directory: &str, search: &str) -> Vec<String> {
 }
 
 /// Resolves `path` against `directory` if it is relative.
-fn absolute(path: &str, directory: &str) -> String {
+pub fn absolute(path: &str, directory: &str) -> String {
     if path.starts_with('/') {
         path.to_owned()
     } else {

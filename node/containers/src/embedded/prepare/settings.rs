@@ -9,7 +9,7 @@ use shoal_control::task::ContainerPlan;
 use shoal_protocol::spec::container::is_ipc_sysctl;
 use shoal_protocol::spec::{ContainerSpec, LogDriver, NodeNetwork};
 
-use crate::driver::DriverError;
+use crate::driver::{DriverError, interpreter};
 use crate::embedded::supervisor::security::devices::Devices;
 
 /// Paths of Docker's init binary, and of an equivalent one. Source: Debian, `docker.io` and `tini`; Docker's packages.
@@ -85,33 +85,10 @@ pub fn init(plan: &ContainerPlan) -> Option<PathBuf> {
     if plan.spec.init != Some(true) {
         return None;
     }
+    // A container may have no dynamic loader.
+    let is_static = |path: &Path| fs::read(path).is_ok_and(|elf| interpreter::is_static(&elf));
     let mut paths = INIT_PATHS.iter().map(Path::new);
     paths.find(|path| is_static(path))?.canonicalize().ok()
-}
-
-/// Returns true for a statically linked binary. A container may have no dynamic loader. Source: elf(5).
-fn is_static(path: &Path) -> bool {
-    const PT_INTERP: u32 = 3;
-    let Ok(elf) = fs::read(path) else {
-        return false;
-    };
-
-    // The program header table: `e_phoff`, `e_phentsize` and `e_phnum`.
-    let table = u32::from_le_bytes(bytes_at(&elf, 32)) as usize;
-    let entry_size = usize::from(u16::from_le_bytes(bytes_at(&elf, 54)));
-    let entries = usize::from(u16::from_le_bytes(bytes_at(&elf, 56)));
-    let has_interpreter = (0..entries).any(|index| {
-        let offset = table.saturating_add(index * entry_size);
-        u32::from_le_bytes(bytes_at(&elf, offset)) == PT_INTERP
-    });
-
-    elf.starts_with(b"\x7fELF\x02\x01") && !has_interpreter
-}
-
-/// Returns the `N` bytes at `offset`, or zeros if they are out of bounds.
-fn bytes_at<const N: usize>(data: &[u8], offset: usize) -> [u8; N] {
-    let bytes = data.get(offset..).and_then(<[u8]>::first_chunk);
-    bytes.copied().unwrap_or([0; N])
 }
 
 /// Returns the limits for a container's stored output. Source: Docker, logging drivers `json-file` and `none`.

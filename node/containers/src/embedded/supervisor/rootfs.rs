@@ -21,6 +21,7 @@ use rustix::thread::{UnshareFlags, unshare_unsafe};
 pub use self::init_layer::is_init_layer_path;
 pub use self::users::User;
 use super::error::{SuperviseError, failed};
+use crate::driver::interpreter::{self, Interpreter};
 use crate::driver::{ExecFailure, path_lookup};
 
 pub mod access;
@@ -293,25 +294,22 @@ impl Root {
 
     /// Reads the beginning of a regular file; empty if there is none. An image may have a device at the path, which
     /// must not be opened with the privileges of this process.
-    fn read(&self, path: &str) -> String {
+    fn read(&self, path: &str, bytes_max: u64) -> Vec<u8> {
         let mut text = Vec::new();
         if let Ok(handle) = self.resolve(path, OFlags::PATH)
             && fstat(&handle).is_ok_and(|status| is_regular_file(status.st_mode))
             && let Ok(file) = File::open(fd_path(&handle))
         {
-            let _ = file.take(DATABASE_BYTES_MAX).read_to_end(&mut text);
+            let _ = file.take(bytes_max).read_to_end(&mut text);
         }
-        String::from_utf8_lossy(&text).into_owned()
+        text
     }
 
     /// Finds a user in the container's databases; see [`users::find`].
     pub fn user(&self, wanted: &str, groups: &[String]) -> Result<User, SuperviseError> {
-        users::find(
-            wanted,
-            groups,
-            &self.read("etc/passwd"),
-            &self.read("etc/group"),
-        )
+        let read =
+            |path| String::from_utf8_lossy(&self.read(path, DATABASE_BYTES_MAX)).into_owned();
+        users::find(wanted, groups, &read("etc/passwd"), &read("etc/group"))
     }
 
     /// Returns the path by which a program in the container is executed, as a shell with this working directory and
@@ -329,6 +327,7 @@ impl Root {
             };
             let status = fstat(&file).map_err(failed("failed to stat the program"))?;
             if is_regular_file(status.st_mode) && status.st_mode & 0o111 != 0 {
+                self.check_interpreter(&candidate, directory)?;
                 return Ok(if name.contains('/') {
                     name.to_owned()
                 } else {
@@ -348,6 +347,28 @@ impl Root {
                 path_lookup::not_found_message(name),
             ),
         })
+    }
+
+    /// Fails if the program at `path` cannot be executed because of its interpreter.
+    fn check_interpreter(&self, path: &str, directory: &str) -> Result<(), SuperviseError> {
+        let head = self.read(path, interpreter::HEAD_BYTES as u64);
+        let Some(needed) = Interpreter::of(&head) else {
+            return Ok(());
+        };
+        if let Interpreter::Path(file) = &needed
+            && !matches!(
+                self.resolve(path_lookup::absolute(file, directory), OFlags::PATH),
+                Err(Errno::NOENT)
+            )
+        {
+            return Ok(());
+        }
+
+        let message = needed.failure_message(path);
+        Err(SuperviseError::CannotExecute(
+            ExecFailure::NotFound,
+            message,
+        ))
     }
 }
 
@@ -412,8 +433,8 @@ mod tests {
         }
         let root = Root::open(directory.path()).unwrap();
         assert_eq!(
-            root.read("etc/passwd"),
-            "",
+            root.read("etc/passwd", DATABASE_BYTES_MAX),
+            b"",
             "the host's file must not be seen"
         );
         assert_eq!(root.program("run", "/", "/sbin:/bin").unwrap(), "/bin/run");

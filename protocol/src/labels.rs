@@ -1,6 +1,6 @@
 //! shoal's own labels, which carry the settings that Docker's API has no field for.
 //!
-//! [`table`] has a row for each. This module parses values by these rows, finds labels that are misspelt or in the
+//! [`table`] has a row for each. This module parses values by these rows, refuses labels that are misspelt or in the
 //! wrong place, and determines which level a write needs. The module of each feature decides what a setting means
 //! together with the rest of a spec.
 
@@ -9,6 +9,7 @@ use std::fmt::Display;
 use std::time::Duration;
 
 use crate::level::Level;
+use crate::object::network::NetworkRequest;
 use crate::spec::{LABEL_STACK, ServiceSpec, SpecError};
 use crate::text::units::{Bytes, Nanos};
 
@@ -22,8 +23,9 @@ const PREFIX: &str = "shoal.";
 const PORT: &str = "PORT";
 /// Upper bound on the edit distance between a misspelt name and the suggested one.
 const TYPOS_MAX: usize = 2;
-/// Upper bound on the warnings about one service.
-const WARNINGS_MAX: usize = 8;
+/// Upper bound on the edit distance at which a name without [`PREFIX`] is refused. Two edits would reach names that
+/// users have, such as `shop.node`.
+const FOREIGN_TYPOS_MAX: usize = 1;
 
 type Labels = BTreeMap<String, String>;
 
@@ -97,15 +99,19 @@ pub fn find(name: &str) -> Option<&'static Label> {
 
 /// Returns the label that an unknown name was probably meant to be.
 pub fn suggest(name: &str) -> Option<String> {
+    closest(name, TYPOS_MAX)
+}
+
+fn closest(name: &str, typos_max: usize) -> Option<String> {
     let (pattern, port) = without_port(&name.to_ascii_lowercase());
 
     let (_, closest) = table::ALL
         .iter()
         .filter(|label| label.value != ValueType::Internal)
         // The difference in length is a lower bound on the distance, and avoids comparing a long name.
-        .filter(|label| label.name.len().abs_diff(pattern.len()) <= TYPOS_MAX)
+        .filter(|label| label.name.len().abs_diff(pattern.len()) <= typos_max)
         .map(|label| (strsim::osa_distance(&pattern, label.name), label.name))
-        .filter(|(typos, _)| *typos <= TYPOS_MAX)
+        .filter(|(typos, _)| *typos <= typos_max)
         .min()?;
     Some(closest.replace(PORT, port.as_deref().unwrap_or(PORT)))
 }
@@ -137,58 +143,59 @@ pub fn new_features(spec: &ServiceSpec, before: Option<&ServiceSpec>) -> Vec<Fea
     features
 }
 
-/// Returns a warning for each label of a service that looks like one of shoal's but has no effect, except for those
-/// that the service had `before`. They are not refused, because any label is valid for Docker.
+/// Refuses a label of a service or its containers that is unknown or in the wrong place, unless the service had it
+/// `before`: a stored service has to stay usable.
+pub fn check_service(spec: &ServiceSpec, before: Option<&ServiceSpec>) -> Result<(), SpecError> {
+    let before_of_service = before.map(|before| &before.labels);
+    check(&spec.labels, before_of_service, Place::Service)?;
+
+    // A Compose file's `labels` are set in both places, and count as the service's.
+    let mut of_containers = spec.task_template.container_spec.labels.clone();
+    of_containers.retain(|name, _| !spec.labels.contains_key(name));
+    let before_of_containers = before.map(|before| &before.task_template.container_spec.labels);
+    check(&of_containers, before_of_containers, Place::Container)
+}
+
+/// Returns the refusal of [`check_service`] as a warning.
 pub fn warnings(spec: &ServiceSpec, before: Option<&ServiceSpec>) -> Vec<String> {
-    let mut warnings = Vec::new();
-    for place in [Place::Service, Place::Container] {
-        for name in labels_at(spec, place).keys() {
-            let is_old = before.is_some_and(|before| labels_at(before, place).contains_key(name));
-            // A Compose file's `labels` are set in both places, and count as the service's.
-            let is_duplicate = place != Place::Service && spec.labels.contains_key(name);
-            if is_old || is_duplicate {
-                continue;
-            }
-
-            if let Some(reason) = why_ineffective(name, place) {
-                warnings.push(format!("service {}: label {name} {reason}", spec.name));
-            }
-        }
-    }
-
-    warnings.truncate(WARNINGS_MAX);
-    warnings
+    Vec::from_iter(
+        check_service(spec, before)
+            .err()
+            .map(|error| error.to_string()),
+    )
 }
 
-fn labels_at(spec: &ServiceSpec, place: Place) -> &Labels {
-    if place == Place::Container {
-        &spec.task_template.container_spec.labels
-    } else {
-        &spec.labels
-    }
+/// Refuses a driver option or a label of a new network that is unknown or in the wrong place.
+pub fn check_network(network: &NetworkRequest) -> Result<(), SpecError> {
+    check(&network.options, None, Place::Network)?;
+    check(&network.labels, None, Place::Network)
 }
 
-/// Explains why a label has no effect at a place; `None` if it has one, or is the user's own.
-fn why_ineffective(name: &str, place: Place) -> Option<String> {
-    if let Some(label) = find(name) {
-        if label.place == place || label.value == ValueType::Internal {
-            return None;
-        }
-        return Some(format!(
-            "has no effect on a {place}; set it on the {}",
-            label.place
-        ));
-    }
+/// Refuses a label of an object that is unknown or in the wrong place, unless the object had it `before`.
+pub fn check(labels: &Labels, before: Option<&Labels>, place: Place) -> Result<(), SpecError> {
+    labels
+        .keys()
+        .filter(|name| !before.is_some_and(|before| before.contains_key(*name)))
+        .try_for_each(|name| check_name(name, place))
+}
 
-    match suggest(name) {
-        Some(suggestion) => Some(format!(
-            "is not known and has no effect; did you mean {suggestion}?"
-        )),
-        None if name.starts_with(PREFIX) => {
-            Some("is not known and has no effect; docs/labels.md lists shoal's labels".to_owned())
-        }
-        None => None,
-    }
+/// Refuses the name of a label, unless it has an effect at this place or is the user's own.
+pub fn check_name(name: &str, place: Place) -> Result<(), SpecError> {
+    let reason = match find(name) {
+        Some(label) if label.place == place || label.value == ValueType::Internal => return Ok(()),
+        Some(label) => format!("has no effect on a {place}; set it on the {}", label.place),
+        None if is_foreign(name) => return Ok(()),
+        None => match suggest(name) {
+            Some(suggestion) => format!("is not known; did you mean {suggestion}?"),
+            None => "is not known; remove it, or choose one from docs/labels.md".to_owned(),
+        },
+    };
+    Err(SpecError::Invalid(format!("label {name} {reason}")))
+}
+
+/// Reports whether a name that has no row belongs to the user.
+fn is_foreign(name: &str) -> bool {
+    !name.to_ascii_lowercase().starts_with(PREFIX) && closest(name, FOREIGN_TYPOS_MAX).is_none()
 }
 
 impl Label {

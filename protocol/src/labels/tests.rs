@@ -55,12 +55,14 @@ fn the_parsers_of_ports_and_routes_agree_with_their_rows() {
 }
 
 #[test]
-fn a_label_without_effect_is_named_with_the_remedy() {
+fn a_label_without_effect_is_refused_with_the_remedy() {
     for (on_service, on_container, want) in [
         ("shoal.standby", "shoal.stdin-once", ""),
         ("shoal.standby", "shoal.standby", ""),
         ("shoal.publish.53/udp", "traefik.enable", ""),
         ("shoal.stack.node", "node", ""),
+        ("shop.node", "goal.update", ""),
+        ("shoal_standby", "a", "did you mean shoal.standby?"),
         ("shoal.stanby", "a", "did you mean shoal.standby?"),
         ("a", "shoal.stanby", "did you mean shoal.standby?"),
         ("Shaol.standby", "a", "did you mean shoal.standby?"),
@@ -71,10 +73,14 @@ fn a_label_without_effect_is_named_with_the_remedy() {
         ("shoal.front-door", "a", "set it on the node"),
     ] {
         let spec = spec(json!({on_service: "1"}), json!({on_container: "1"}));
-        let got = warnings(&spec, None);
-        assert_eq!(got.len(), usize::from(!want.is_empty()), "{got:?}");
-        assert!(got.concat().contains(want), "{got:?}");
-        assert_eq!(warnings(&spec, Some(&spec)), [""; 0], "it is said once");
+        match check_service(&spec, None) {
+            Ok(()) => assert_eq!(want, "", "{on_service}, {on_container}"),
+            Err(error) => assert!(
+                !want.is_empty() && error.to_string().contains(want),
+                "{error}"
+            ),
+        }
+        assert_eq!(check_service(&spec, Some(&spec)), Ok(()), "it was stored");
     }
 }
 

@@ -4,6 +4,7 @@ use std::time::Instant;
 
 use shoal_compose::NAMESPACE_LABEL;
 use shoal_protocol::docker_api::{Created, Service, Task};
+use shoal_protocol::labels::{self, Place};
 use shoal_protocol::spec::container::{AWAIT_CLIENT, STDIN_ONCE};
 use shoal_protocol::spec::node_loss::{ON_NODE_LOSS, WAIT};
 use shoal_protocol::spec::volume_sharing::{PER_REPLICA, VOLUMES};
@@ -202,6 +203,10 @@ fn one_off(spec: ServiceSpec) -> ServiceSpec {
     container.hostname.clear();
     container.healthcheck.get_or_insert_default().test = vec!["NONE".to_owned()];
     container.labels.remove(NAMESPACE_LABEL);
+    // A Compose file sets the labels of a service on its containers too, where the job could not have them.
+    container
+        .labels
+        .retain(|name, _| labels::check_name(name, Place::Container).is_ok());
 
     job.task_template = template;
     job

@@ -13,6 +13,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use shoal_control::task::plan::LABEL_CLUSTER;
 use shoal_protocol::docker_api::{Network, NetworkCreated};
+use shoal_protocol::labels;
 use shoal_protocol::object::network::{NetworkRequest, NetworkSpec};
 use shoal_protocol::spec::{NodeNetwork, ServiceSpec};
 use shoal_protocol::write::{Write, WriteError};
@@ -161,6 +162,7 @@ pub(super) async fn create(State(api): State<Api>, request: Request) -> Result<R
     }
 
     NetworkSpec::parse(&body)?;
+    labels::check_network(&spec)?;
     let id = ObjectId(rand::random());
     let write = Write::CreateObject {
         kind: Kind::Network,

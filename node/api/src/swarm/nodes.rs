@@ -8,6 +8,7 @@ use axum::response::Response;
 use axum::{Extension, Json};
 use serde::Deserialize;
 use shoal_protocol::docker_api::TlsInfo;
+use shoal_protocol::labels::{self, Place};
 use shoal_protocol::spec::NodeSpec;
 use shoal_protocol::write::Write;
 
@@ -107,15 +108,14 @@ pub(crate) async fn update(
 ) -> Result<StatusCode, ApiError> {
     let version = query::version("node", query.version.as_deref())?;
     // In Docker the engine refuses a malformed spec, so the message lacks the prefix of Swarm's errors.
-    let spec = NodeSpec::parse(&body)
-        .map_err(|error| ApiError::invalid(error.to_string()))?
-        .to_json();
+    let spec = NodeSpec::parse(&body).map_err(|error| ApiError::invalid(error.to_string()))?;
     let (_, node) = api.node(&name).await?;
+    labels::check(&spec.labels, Some(&node.spec.labels), Place::Node)?;
 
     let write = Write::UpdateNode {
         id: node.id,
         version,
-        spec,
+        spec: spec.to_json(),
     };
     let written = api.backend.write(write).await?;
     api.wait_for_node(node.id, written.index).await;

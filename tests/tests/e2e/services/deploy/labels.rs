@@ -25,7 +25,14 @@ fn follow_advice(lab: &Lab) -> Result<()> {
     };
     let misspelt = deploy("shoal.stanby=1m")?;
     let hints = misspelt.stderr.matches("did you mean shoal.standby?");
-    ensure!(misspelt.code == 0 && hints.count() == 1, "{misspelt:?}");
+    ensure!(misspelt.code == 1 && hints.count() == 1, "{misspelt:?}");
+    let on_node = shoal.run(&["node", "update", "--label-add=shoal.front-dor=false", "n2"])?;
+    ensure!(
+        on_node.code == 1 && on_node.stderr.contains("shoal.front-door?"),
+        "{on_node:?}"
+    );
+
+    deploy("")?.success()?;
     let status = shoal.run(&["status"])?.stdout;
     let advice = "app_db; a copy requires the label shoal.standby=1m in the stack's file";
     ensure!(status.contains(advice), "{status}");
@@ -35,5 +42,8 @@ fn follow_advice(lab: &Lab) -> Result<()> {
         Ok(shoal.ok(&["volume", "ls"])?.contains("app_db@standby"))
     })?;
     ensure!(deploy("shoal.standby=1m")?.success()? == "nothing to change\n");
+
+    // The containers have the label too, and those of a one-off task must not inherit it.
+    shoal.ok(&["run", "--service", "app_db", "true"])?;
     Ok(())
 }

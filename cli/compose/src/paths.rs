@@ -5,7 +5,7 @@ use shoal_protocol::spec::mount::clean_path;
 
 use crate::budget::Budget;
 use crate::error::Fault;
-use crate::tree::{WRITTEN_SOURCE, entries_mut, items_mut, text};
+use crate::tree::{WRITTEN_SOURCE, entries_mut, items, items_mut, text, texts};
 
 /// Makes the paths of one file absolute.
 pub(crate) struct Resolver<'a> {
@@ -24,10 +24,18 @@ impl Resolver<'_> {
                 .map_err(|fault| fault.in_service(key))?;
         }
 
+        for entry in items(&tree["include"]) {
+            let directory = text(&entry["project_directory"]);
+            for path in texts(&entry["env_file"]).chain([directory]) {
+                refuse_backslashes(path).map_err(|fault| fault.within("include"))?;
+            }
+        }
+
         for section in ["secrets", "configs"] {
-            for (_, object) in entries_mut(tree, section) {
+            for (key, object) in entries_mut(tree, section) {
                 if let Some(path) = object.get_mut("file") {
-                    self.resolve(path)?;
+                    self.resolve(path)
+                        .map_err(|fault| fault.within(key).within(section))?;
                 }
             }
         }
@@ -53,7 +61,8 @@ impl Resolver<'_> {
                     .within("volumes"));
             }
             mount[WRITTEN_SOURCE] = mount["source"].clone();
-            self.resolve(&mut mount["source"])?;
+            self.resolve(&mut mount["source"])
+                .map_err(|fault| fault.at(index).within("volumes"))?;
         }
 
         for file in items_mut(service, "env_file") {
@@ -66,6 +75,7 @@ impl Resolver<'_> {
         }
 
         if let Some(build) = service.get_mut("build") {
+            refuse_backslashes(text(&build["dockerfile"]))?;
             if let Some(context) = build.get_mut("context") {
                 self.rebase(context)?;
             }
@@ -85,6 +95,7 @@ impl Resolver<'_> {
                 "remote files are not supported; download {path} and use the local copy"
             )));
         }
+        refuse_backslashes(path)?;
         Ok(self.absolute(path))
     }
 
@@ -100,18 +111,40 @@ impl Resolver<'_> {
     /// Makes a path absolute, unless it is remote or already relative to the project directory.
     fn rebase(&self, path: &mut Json) -> Result<(), Fault> {
         let is_relative_to_project = self.is_project_directory && !text(path).starts_with('~');
-        if is_remote(text(path)) || is_relative_to_project {
-            return Ok(());
+        if is_remote(text(path)) {
+            Ok(())
+        } else if is_relative_to_project {
+            refuse_backslashes(text(path))
+        } else {
+            self.resolve(path)
         }
-        self.resolve(path)
     }
 
     fn resolve(&self, path: &mut Json) -> Result<(), Fault> {
+        refuse_backslashes(text(path))?;
         if !text(path).is_empty() {
             *path = self.absolute(text(path)).into();
         }
         self.budget.charge(text(path).len())
     }
+}
+
+/// Refuses a path in the notation of Windows. Here it would name one file that does not exist, which becomes an empty
+/// directory or is skipped. An absolute path may still name a file that has a backslash.
+fn refuse_backslashes(path: &str) -> Result<(), Fault> {
+    if path.starts_with('/') || !path.contains('\\') {
+        return Ok(());
+    }
+
+    let remedy = if is_absolute(path) {
+        "write the path as this machine sees it".to_owned()
+    } else {
+        format!(
+            "write {}, which works on Windows too",
+            path.replace('\\', "/")
+        )
+    };
+    Err(Fault::new(format!("{path} has backslashes; {remedy}")))
 }
 
 /// Reports whether a path is a URL, a Git repository, or the image of another service.
@@ -144,6 +177,8 @@ pub(crate) fn parent(path: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]
@@ -160,5 +195,40 @@ mod tests {
             assert_eq!(join("/srv/app", path), want, "{path}");
         }
         assert_eq!(parent("/srv/app/stack.yml"), "/srv/app");
+    }
+
+    #[test]
+    fn a_path_with_backslashes_is_refused_wherever_it_stands() {
+        let budget = Budget::default();
+        let resolver = Resolver {
+            directory: "/srv/app",
+            home: None,
+            is_project_directory: true,
+            budget: &budget,
+        };
+        let in_service = |service| json!({"services": {"web": service}});
+        let files = |path: &str| {
+            [
+                in_service(json!({"volumes": [{"type": "bind", "source": path}]})),
+                in_service(json!({"env_file": [{"path": path, "required": false}]})),
+                in_service(json!({"label_file": [path]})),
+                in_service(json!({"build": {"context": path}})),
+                in_service(json!({"build": {"dockerfile": path}})),
+                json!({"secrets": {"key": {"file": path}}}),
+                json!({"include": [{"project_directory": path}]}),
+                json!({"include": [{"env_file": [path]}]}),
+            ]
+        };
+
+        for (path, want) in [(r".\conf\a", "write ./conf/a"), (r"C:\a", "this machine")] {
+            for mut file in files(path) {
+                let fault = resolver.file(&mut file).unwrap_err();
+                assert!(fault.reason.contains(want), "{file}: {fault}");
+            }
+            assert!(resolver.local_file(path).unwrap_err().reason.contains(want));
+        }
+        for mut file in files(r"/run/a\x2db") {
+            assert_eq!(resolver.file(&mut file), Ok(()), "{file}");
+        }
     }
 }

@@ -36,14 +36,19 @@ pub(crate) struct RmArgs {
 
 /// Removes stacks. Continues after a failure.
 pub(crate) async fn run(client: &Client, args: RmArgs) -> Result<(), CliError> {
-    let mut failures = Vec::new();
+    // All questions come first: a refusal then changes nothing, and a lock could not be renewed while a prompt waits.
+    let mut removals = Vec::new();
     for stack in &args.stacks {
-        // The lock could not be renewed while the prompt waits.
         let volumes = if args.volumes {
             volumes::choose(client, stack, args.yes).await?
         } else {
             Vec::new()
         };
+        removals.push((stack, volumes));
+    }
+
+    let mut failures = Vec::new();
+    for (stack, volumes) in removals {
         releases::wait_for_migration(client, stack, lock::WAIT_MAX).await?;
         let has_changes = Cell::default();
         let removal = lock::hold(

@@ -1,12 +1,14 @@
 //! `stack rm --volumes`: finds the volumes of a stack, asks for confirmation, and deletes them.
 //!
-//! It deletes only what the stack's services mount. External volumes, host directories, volumes that were set aside and
-//! those that another service mounts stay.
+//! It deletes only what the stack's services mount, and the standby copies of that. External volumes, host directories,
+//! volumes that were set aside and those that another service mounts stay.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use shoal_protocol::docker_api::{NodeVolume, NodeVolumes};
 use shoal_protocol::spec::image_volumes::keeper;
+use shoal_protocol::spec::mount::COPY_SUFFIX;
 use shoal_protocol::volume::LABEL_SET_ASIDE;
 use tokio::time::{Instant, sleep};
 
@@ -22,12 +24,22 @@ use crate::prompt::confirm;
 /// How long a volume may stay in use after the tasks of its stack have ended, while nodes remove their containers.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A volume that is to be deleted.
+/// A volume or a standby copy that is to be deleted.
 #[derive(Debug)]
 pub(super) struct StackVolume {
     name: String,
     node_id: String,
     hostname: String,
+}
+
+impl StackVolume {
+    fn new(volume: &NodeVolume, node: &NodeVolumes) -> Self {
+        Self {
+            name: volume.name.clone(),
+            node_id: node.id.clone(),
+            hostname: node.hostname.clone(),
+        }
+    }
 }
 
 /// Returns the volumes to delete, once the user has agreed. It changes nothing.
@@ -41,14 +53,6 @@ pub(super) async fn choose(
 
     let mut chosen = Vec::new();
     for node in &nodes {
-        if !node.error.is_empty() && may_have_volumes(node, stack, &cluster) {
-            return Err(CliError::Failed(format!(
-                "nothing was removed, as node {} has volumes of stack {stack} and does not respond; try again when it is back, or \
-                 leave out --volumes",
-                node.hostname
-            )));
-        }
-
         for volume in node
             .volumes
             .iter()
@@ -59,14 +63,25 @@ pub(super) async fn choose(
                     "volume {} on {} stays, as {reason}",
                     volume.name, node.hostname
                 )]),
-                None => chosen.push(StackVolume {
-                    name: volume.name.clone(),
-                    node_id: node.id.clone(),
-                    hostname: node.hostname.clone(),
-                }),
+                None => chosen.push(StackVolume::new(volume, node)),
             }
         }
     }
+
+    for node in nodes.iter().filter(|node| !node.error.is_empty()) {
+        let unreachable = Vec::from_iter(possible_volumes(node, stack, &cluster));
+        if !unreachable.is_empty() {
+            return Err(CliError::Failed(format!(
+                "nothing was removed, as node {} does not respond, and may have {}; try again when it is back or \
+                 removed, or leave out --volumes",
+                node.hostname,
+                unreachable.join(", ")
+            )));
+        }
+    }
+
+    // The copies go first, because a node sets aside a copy whose volume has gone.
+    chosen.splice(..0, copies_of(&chosen, &nodes));
 
     let list = String::from_iter(
         chosen
@@ -84,20 +99,50 @@ pub(super) async fn choose(
     Err(CliError::Failed("nothing was removed".to_owned()))
 }
 
-fn may_have_volumes(node: &NodeVolumes, stack: &str, cluster: &Cluster) -> bool {
-    let mut known = cluster
-        .known_volumes
-        .iter()
-        .filter(|volume| volume.node_id == node.id);
-    known.any(|volume| {
-        volume.name.starts_with(&format!("{stack}_")) || is_declared(&volume.name, stack, cluster)
-    })
+/// Returns the names of the stack's volumes and standby copies that a node which does not respond may have.
+fn possible_volumes(node: &NodeVolumes, stack: &str, cluster: &Cluster) -> BTreeSet<String> {
+    let mut names = BTreeSet::new();
+    for volume in &cluster.known_volumes {
+        let name = &volume.name;
+        if !name.starts_with(&format!("{stack}_")) && !is_declared(name, stack, cluster) {
+            continue;
+        }
+
+        // Another node takes over as the standby, so the cluster does not say whether this one has a copy.
+        let mut specs = volume
+            .mounted_by
+            .iter()
+            .filter_map(|name| cluster.spec(name));
+        if volume.node_id == node.id {
+            names.insert(name.clone());
+        } else if specs.any(|spec| spec.stack() == Some(stack) && spec.standby().is_some()) {
+            names.insert(format!("{name}{COPY_SUFFIX}"));
+        }
+    }
+    names
+}
+
+/// Returns the standby copies that the nodes have of these volumes.
+fn copies_of(volumes: &[StackVolume], nodes: &[NodeVolumes]) -> Vec<StackVolume> {
+    let names: BTreeSet<&str> = volumes.iter().map(|volume| &*volume.name).collect();
+
+    let mut copies = Vec::new();
+    for node in nodes {
+        for volume in &node.volumes {
+            let original = volume.name.strip_suffix(COPY_SUFFIX);
+            if original.is_some_and(|original| names.contains(original)) {
+                copies.push(StackVolume::new(volume, node));
+            }
+        }
+    }
+    copies
 }
 
 fn is_own(volume: &NodeVolume, stack: &str, cluster: &Cluster) -> bool {
-    // A node removes a standby copy by itself. A volume that was restored or filled by a client has no labels.
+    // A volume that was restored, filled by a client or set aside lacks the stack's label.
+    let name = volume.labels.get(LABEL_SET_ASIDE).unwrap_or(&volume.name);
     volume.copy_age_seconds.is_none()
-        && (belongs(&volume.labels, stack) || is_declared(&volume.name, stack, cluster))
+        && (belongs(&volume.labels, stack) || is_declared(name, stack, cluster))
 }
 
 /// Returns true if a service of the stack keeps a volume for its image, or mounts one that is not external.
@@ -126,7 +171,7 @@ fn reason_to_keep(volume: &NodeVolume, stack: &str, cluster: &Cluster) -> Option
 
     for (name, service) in &cluster.services {
         let mut mounts = service.spec.task_template.container_spec.mounts.iter();
-        if !mounts.any(|mount| mount.source == volume.name) {
+        if !mounts.any(|mount| mount.source.trim_end_matches(COPY_SUFFIX) == volume.name) {
             continue;
         }
         if !belongs(&service.spec.labels, stack) {
@@ -152,8 +197,19 @@ fn is_mounted(name: &str, stack: &str, cluster: &Cluster) -> bool {
     mounted.any(|volume| volume.name == name) || is_declared(name, stack, cluster)
 }
 
-/// Deletes volumes, and continues after a failure. Returns false if some are left.
+/// Deletes volumes and their standby copies. Returns false if some are left.
 pub(super) async fn remove(client: &Client, volumes: &[StackVolume]) -> Result<bool, CliError> {
+    if !delete(client, volumes).await? {
+        return Ok(false);
+    }
+
+    // A first copy is listed only once it is complete, which may have been after the question.
+    let nodes: Vec<NodeVolumes> = client.get("/shoal/volumes").await?;
+    delete(client, &copies_of(volumes, &nodes)).await
+}
+
+/// Deletes volumes, and continues after a failure. Returns false if some are left.
+async fn delete(client: &Client, volumes: &[StackVolume]) -> Result<bool, CliError> {
     let deadline = Instant::now() + RELEASE_TIMEOUT;
     let mut all_gone = true;
 
@@ -171,7 +227,7 @@ pub(super) async fn remove(client: &Client, volumes: &[StackVolume]) -> Result<b
                 }
                 Ok(()) | Err(CliError::Daemon { status: 404, .. }) => break,
                 Err(error) => {
-                    eprintln!("Failed to remove volume {name}: {error}");
+                    eprintln!("Failed to remove volume {name} on {hostname}: {error}");
                     all_gone = false;
                     break;
                 }

@@ -266,10 +266,12 @@ fn is_given_up(facts: Facts<'_>, subject: Subject<'_>, record: &VolumeRecord) ->
         return false;
     }
 
-    // Only a user removes a volume from a live node. A retired copy is then set aside.
+    // Only a user removes a volume from a live node. A retired copy is then set aside. The record may still name a
+    // standby if the volume and its copy were removed right after their service.
     let is_listed = store.is_listed(record.primary);
     let is_expected = record.destination.is_some() || record.chosen.is_some();
-    let is_removed = is_listed && record.standby.is_none() && !is_expected;
+    let has_standby = record.standby.is_some() && has_copy(store, record);
+    let is_removed = is_listed && !has_standby && !is_expected;
     if is_removed && subject.group.is_none() {
         return true;
     }

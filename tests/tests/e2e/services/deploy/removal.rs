@@ -2,9 +2,10 @@
 
 use anyhow::{Result, ensure};
 use shoal_tests::lab::Lab;
+use shoal_tests::wait::wait_until;
 
 use super::laptop::Laptop;
-use crate::{check, formed, load_busybox};
+use crate::{WAIT, check, formed, load_busybox};
 
 const SERVICES: &str = "
 services:
@@ -55,5 +56,40 @@ fn remove(lab: &Lab) -> Result<()> {
     let again = laptop.stack(&["rm", "--volumes", "--yes", "app"])?;
     ensure!(again.stderr.contains("app_shared on n1 stays"), "{again:?}");
     ensure!(shoal.ok(&["volume", "ls", "-q"])? == left);
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn standby_copies_are_deleted_with_their_volumes() -> Result<()> {
+    let lab = formed(3)?;
+    check(&lab, remove_copies(&lab))
+}
+
+fn remove_copies(lab: &Lab) -> Result<()> {
+    let laptop = Laptop::new(lab, &load_busybox(lab)?)?;
+    let volumes = || laptop.shoal.ok(&["volume", "ls", "-q"]);
+    laptop.compose(
+        "services: {db: {<<: *idle, volumes: ['db:/db'], labels: [shoal.standby=1s]}}\nvolumes: {db: }",
+    )?;
+    laptop.deploy(&[])?;
+    laptop.expect("db", "echo row >/db/rows; cat /db/rows", "row")?;
+    wait_until("the volume has a copy", WAIT, || {
+        Ok(volumes()?.contains("app_db@standby"))
+    })?;
+
+    let removed = laptop
+        .stack(&["rm", "--volumes", "--yes", "app"])?
+        .success()?;
+    ensure!(
+        removed.contains("Removing volume app_db@standby"),
+        "{removed}"
+    );
+    let left = volumes()?;
+    ensure!(left.is_empty(), "{left}");
+
+    // The cluster must not wait for the deleted data.
+    laptop.deploy(&[])?;
+    laptop.expect("db", "test -e /db/rows || echo empty", "empty")?;
     Ok(())
 }

@@ -92,6 +92,7 @@ fn every_compose_file_of_the_manual_is_read_without_a_warning() {
                     "/shop/base.yml" => Ok("services: {web: {image: myapp}}".into()),
                     "/shop/compose.yml" => Ok(text.clone().into()),
                     "/shop/.env" => Err(IoErrorKind::NotFound.into()),
+                    "/shop/team.htpasswd" => Ok(format!("ada:$2y$05${}", "a".repeat(53)).into()),
                     _ => Ok("a secret".into()),
                 },
             };

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
+use crate::text::encoding;
+
 /// The costs of bcrypt that are accepted. At the highest, one attempt to log in takes about a second.
 const COSTS: RangeInclusive<u32> = 4..=14;
 
@@ -27,11 +29,21 @@ pub enum UsersError {
     /// The line with this number repeats a name.
     #[error("the user in line {0} is listed twice; remove one")]
     Duplicate(usize),
+    /// It is a list of users, but in an encoding that nodes do not read.
+    #[error("it is in UTF-16 or has CR line ends; save it as UTF-8 with LF line ends")]
+    Encoding,
 }
 
 /// Returns the hash of each user's password.
 pub fn parse(file: &[u8]) -> Result<BTreeMap<String, String>, UsersError> {
-    let text = String::from_utf8_lossy(file);
+    // Invalid UTF-8 in one line of a stored secret must not lock out the users of the others.
+    parse_text(&String::from_utf8_lossy(file)).map_err(|error| match encoding::decode(file) {
+        Ok(text) if parse_text(&text).is_ok() => UsersError::Encoding,
+        Ok(_) | Err(_) => error,
+    })
+}
+
+fn parse_text(text: &str) -> Result<BTreeMap<String, String>, UsersError> {
     let mut users = BTreeMap::new();
     for (number, line) in (1..).zip(text.trim_start_matches('\u{feff}').lines()) {
         let line = line.trim();
@@ -98,6 +110,7 @@ mod tests {
             (format!("ada:{}", hash("03")), UsersError::Malformed(1)),
             (format!("ada:{}", hash("15")), UsersError::TooCostly(1)),
             (format!("{ada}\n{ada}"), UsersError::Duplicate(2)),
+            (format!("# team\r{ada}\r"), UsersError::Encoding),
         ] {
             assert_eq!(parse(file.as_bytes()), Err(want), "{file}");
         }

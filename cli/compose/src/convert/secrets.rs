@@ -6,13 +6,15 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use shoal_protocol::Kind;
 use shoal_protocol::docker_api::FileBody;
+use shoal_protocol::http::{labels, users};
 use shoal_protocol::object::{Templating, check_data};
 use shoal_protocol::spec::file::MODE_DEFAULT;
 use shoal_protocol::spec::{ConfigReference, FileTarget, SecretReference};
+use shoal_protocol::text::encoding;
 
 use super::{Context, undefined};
 use crate::error::Fault;
-use crate::model::{FileObject, Project, Reference, Service, Services};
+use crate::model::{FileObject, Labels, Project, Reference, Service, Services};
 
 /// The ID in a reference until the cluster has assigned the real one.
 const PLACEHOLDER_ID: &str = "0";
@@ -57,7 +59,8 @@ impl Section {
 /// Returns the secrets or the configs to create.
 ///
 /// Those that only builds or inactive services use stay on the client. An unused one is created if it is valid, as
-/// `docker stack` does, since another stack may use it. If it is invalid, it is skipped, as Compose does.
+/// `docker stack` does, since another stack may use it. If it is invalid, it gets no data: Compose ignores it, but
+/// the plan has to refuse it if the cluster would keep earlier content.
 pub(super) fn convert(context: &Context<'_>, section: Section) -> Result<Vec<FileBody>, Fault> {
     let project = context.project;
     let used = used_by(&project.services, section);
@@ -69,6 +72,8 @@ pub(super) fn convert(context: &Context<'_>, section: Section) -> Result<Vec<Fil
         local.extend(builds.flat_map(|build| sources(&build.secrets)));
     }
 
+    let user_lists = user_lists(&project.services);
+
     let mut bodies = Vec::new();
     for (key, object) in section.objects(project) {
         let key = key.as_str();
@@ -76,23 +81,20 @@ pub(super) fn convert(context: &Context<'_>, section: Section) -> Result<Vec<Fil
             continue;
         }
 
-        let data = data(context, object, section.kind());
+        let mut data = data(context, object, section.kind());
+        if section == Section::Secrets && user_lists.contains(key) {
+            data = data.and_then(|data| normalize_users(&data));
+        }
         let data = match data.map_err(|fault| fault.within(key).within(section.key())) {
-            Ok(data) => data,
+            Ok(data) => Some(data),
             Err(fault) if used.contains(key) => return Err(fault),
             Err(fault) => {
                 context.reader.warn(format!(
-                    "{fault}; no service uses it, so it is skipped; correct or remove it"
+                    "{fault}; no service uses it, so it is not created; correct or remove it"
                 ));
-                continue;
+                None
             }
         };
-        if section == Section::Secrets && is_line_with_bom_or_crlf(&data) {
-            context.warn(
-                key,
-                "the secret has a byte order mark or CRLF, which would become part of a password; save it without them",
-            );
-        }
 
         let name = context.file_name(section, key);
         if object.name.is_none() {
@@ -105,25 +107,50 @@ pub(super) fn convert(context: &Context<'_>, section: Section) -> Result<Vec<Fil
                 name,
                 ..Templating::default()
             }),
-            data: Some(STANDARD.encode(data)),
+            data: data.map(|data| STANDARD.encode(data)),
             ..FileBody::default()
         });
     }
     Ok(bodies)
 }
 
-/// Reports whether data is a single line, such as a password, that has a byte order mark or ends in CRLF.
-fn is_line_with_bom_or_crlf(data: &[u8]) -> bool {
-    let is_one_line = data.iter().filter(|byte| **byte == b'\n').count() <= 1;
-    is_one_line && (data.starts_with("\u{feff}".as_bytes()) || data.ends_with(b"\r\n"))
-}
-
-/// Returns the keys of the secrets or configs that these services mount.
-pub(super) fn used_by(services: &Services, section: Section) -> BTreeSet<&str> {
+/// Returns the keys of the secrets that list the users of these services' routes.
+fn user_lists(services: &Services) -> BTreeSet<&str> {
     services
         .values()
-        .flat_map(|service| sources(section.references(service)))
+        .flat_map(label_sets)
+        .flat_map(labels::of_routes)
+        .filter(|(label, _)| label.ends_with(".users"))
+        .map(|(_, key)| key.as_str())
         .collect()
+}
+
+/// Checks a route's users, and returns them in the encoding that nodes read.
+fn normalize_users(data: &[u8]) -> Result<Vec<u8>, Fault> {
+    let text = encoding::decode(data).map_err(|error| Fault::new(error.to_string()))?;
+    let data = text.replace("\r\n", "\n").into_bytes();
+
+    users::parse(&data)
+        .map_err(|error| Fault::new(format!("failed to use it as a route's users: {error}")))?;
+    Ok(data)
+}
+
+/// Returns the keys of the secrets or configs that these services mount, or that their routes name.
+pub(super) fn used_by(services: &Services, section: Section) -> BTreeSet<&str> {
+    let mounted = services
+        .values()
+        .flat_map(|service| sources(section.references(service)));
+    let of_routes = services
+        .values()
+        .flat_map(label_sets)
+        .flat_map(labels::files)
+        .filter_map(|(kind, key)| (kind == section.kind()).then_some(key));
+    mounted.chain(of_routes).collect()
+}
+
+/// Returns both places in which a file may set the labels of a service.
+fn label_sets(service: &Service) -> [&Labels; 2] {
+    [&service.labels, &service.deploy().labels]
 }
 
 pub(super) fn secret_references(
@@ -174,17 +201,26 @@ fn files(
         context.reader.budget.charge(name.len())?;
 
         let mode = reference.mode.and_then(|mode| mode.try_into().ok());
+        let mode = mode.unwrap_or(MODE_DEFAULT);
         let file = FileTarget {
             name: reference.target.as_ref().unwrap_or(source).clone(),
-            uid: reference.uid.as_deref().unwrap_or("0").to_owned(),
+            uid: owner(reference, mode).to_owned(),
             gid: reference.gid.as_deref().unwrap_or("0").to_owned(),
-            mode: Some(mode.unwrap_or(MODE_DEFAULT)),
+            mode: Some(mode),
         };
         files.push((name, file));
     }
 
     files.sort_by(|(one, _), (other, _)| one.cmp(other));
     Ok(files)
+}
+
+/// Returns the user ID that owns a file. It is empty if the file would be unreadable for all but root, although the
+/// reference does not ask for that. The plan then chooses the container's user, which may come from the image.
+fn owner(reference: &Reference, mode: u32) -> &str {
+    let is_readable = mode & 0o004 != 0 || reference.gid.is_some() && mode & 0o040 != 0;
+    let default = if is_readable { "0" } else { "" };
+    reference.uid.as_deref().unwrap_or(default)
 }
 
 fn sources(references: &[Reference]) -> impl Iterator<Item = &str> {

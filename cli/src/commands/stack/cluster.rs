@@ -2,7 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde_json::json;
+use serde_json::{Value, json};
+use shoal_compose::Stack;
 use shoal_protocol::docker_api::{
     File, KnownVolume, Network, Node, NodeChoice, NodePaths, NodeRequest, NodeVolumes, PathStatus,
     PlanRequest, PlanReview, ReleaseStatus, Service, ServiceState, Task, Upgrade,
@@ -52,6 +53,8 @@ pub(super) struct Cluster {
     pub(super) unchanged_files: BTreeSet<String>,
     /// The IDs of those that the daemon is going to drop, to make room for the deployment.
     pub(super) dropped_files: BTreeSet<String>,
+    /// The `USER` of images by their references, for those that the daemon's node has and that the plan asks about.
+    pub(super) image_users: BTreeMap<String, String>,
     /// The names of the services whose tag now resolves to another image.
     pub(super) new_images: BTreeSet<String>,
     /// The names of the services whose stored login works, while that of the client does not.
@@ -123,6 +126,25 @@ impl Cluster {
                 .await?;
         }
         Ok(())
+    }
+
+    /// Adds the users of the images whose containers get a file without an owner. An image that the daemon's node cannot
+    /// show, whatever the cause, stays unknown, and the plan asks for the owner.
+    pub(super) async fn read_image_users(&mut self, client: &Client, stack: &Stack) {
+        for service in &stack.services {
+            let container = &service.spec.task_template.container_spec;
+            let mut files = container.files().filter_map(|reference| reference.file);
+            if !container.user.is_empty() || !files.any(|file| file.uid.is_empty()) {
+                continue;
+            }
+
+            let path = format!("/images/{}/json", container.image);
+            if let Ok(image) = client.get::<Value>(&path).await {
+                let user = image["Config"]["User"].as_str().unwrap_or_default();
+                self.image_users
+                    .insert(container.image.clone(), user.to_owned());
+            }
+        }
     }
 
     async fn read_files(

@@ -16,7 +16,8 @@ use super::plan::versions::{self, Versions};
 use crate::client::{Client, escape};
 use crate::error::CliError;
 
-/// Finds the stored versions of secrets and configs that have the data of the stack's files.
+/// Finds the stored versions of secrets and configs that have the data of the stack's files. Also reads the users
+/// of images, on which the owners of these files depend.
 pub(super) async fn find(
     client: &Client,
     stack: &Stack,
@@ -30,10 +31,11 @@ pub(super) async fn find(
         .map(|config| &*config.config_name)
         .chain(stack.configs.iter().map(|config| &*config.name));
     cluster.read_configs(client, names.collect()).await?;
+    cluster.read_image_users(client, stack).await;
 
     let versions = Versions::new(cluster);
     let mut unchanged = Vec::new();
-    for (kind, wanted) in versions::defined(stack) {
+    for (kind, wanted) in versions::defined(stack).filter(|(_, body)| body.data.is_some()) {
         // A plan reuses the newest matching version. Older ones are skipped, as each secret costs a request.
         for stored in versions.of(kind, &wanted.name).iter().rev() {
             if !cluster.dropped_files.contains(&stored.id)

@@ -3,7 +3,8 @@
 use axum::Json;
 use axum::extract::State;
 use shoal_control::scheduling::forecast::Scene;
-use shoal_protocol::docker_api::{NodeChoice, NodeRequest, PlanRequest, PlanReview};
+use shoal_protocol::docker_api::{NodeChoice, NodeRequest, PlanRequest, PlanReview, Refusal};
+use shoal_protocol::http::{TlsMode, labels};
 use tokio::sync::Semaphore;
 
 use crate::server::query;
@@ -27,7 +28,42 @@ pub(super) async fn review(
     let objects =
         request.new_networks.len() + request.new_secrets.len() + request.new_configs.len();
     check_count(request.writes.len() + objects)?;
-    with_scene(&api, move |scene| scene.review(&request)).await
+
+    api.require_manager().await?;
+    let refusals = check_stored_users(&api, &request).await;
+    let mut review = with_scene(&api, move |scene| scene.review(&request)).await?;
+    // A secret that is missing would otherwise be reported twice.
+    if review.refusals.is_empty() {
+        review.refusals = refusals;
+    }
+    Ok(review)
+}
+
+/// Returns a refusal for each service with a route whose users are in a stored secret that is unusable. The client
+/// checks the secrets that it is going to create.
+async fn check_stored_users(api: &Api, request: &PlanRequest) -> Vec<Refusal> {
+    let mut refusals = Vec::new();
+    for spec in request
+        .writes
+        .iter()
+        .filter_map(|write| write.spec.as_ref())
+    {
+        let mut routes = labels::parse(&spec.labels).unwrap_or_default();
+        routes.retain_mut(|route| {
+            // A certificate that has expired does not prevent a write that leaves its route as it is.
+            route.options.tls = TlsMode::Auto;
+            let users = route.options.users.as_ref();
+            users.is_some_and(|secret| !request.new_secrets.contains(secret))
+        });
+
+        if let Err(error) = api.backend.check_route_secrets(&routes).await {
+            refusals.push(Refusal {
+                subject: format!("service {}", spec.name),
+                message: error.message,
+            });
+        }
+    }
+    refusals
 }
 
 /// `POST /shoal/plan/nodes`: asks the scheduler for a node for each group of services.

@@ -6,34 +6,47 @@ use std::collections::BTreeSet;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use shoal_protocol::docker_api::{FileBody, Node};
+use shoal_protocol::labels::table::{SOURCE, VERSION_OF};
 use shoal_protocol::object::FileSpec;
 use shoal_protocol::spec::schedule::{self, Schedule};
 use shoal_protocol::spec::{NodeNetwork, ServiceSpec, SpecError, rebalance, templates};
+use shoal_protocol::text::encoding;
 use shoal_protocol::{Kind, Level, LevelTooLow, labels};
 
 use super::error::{PlanError, ServiceError};
-use super::{Action, Plan};
+use super::{Action, Plan, RecordChange};
 use crate::commands::stack::belongs;
 use crate::commands::stack::cluster::Cluster;
 
 /// Checks the files and services of a plan. The error has all problems, one per line.
 pub(super) fn check(plan: &Plan, cluster: &Cluster) -> Result<(), PlanError> {
     let mut errors = missing_objects(plan, cluster);
-    for (kind, body) in &plan.new_files {
-        if let Err(error) = check_file(*kind, body) {
-            errors.push(PlanError::InvalidFile {
-                kind: *kind,
-                name: body.name.clone(),
-                source: error,
-            });
+    for network in &plan.networks {
+        if let Err(source) = labels::check_network(network) {
+            let name = network.name.clone();
+            errors.push(PlanError::InvalidNetwork { name, source });
         }
     }
+    for (kind, body) in &plan.new_files {
+        errors.extend(check_file(*kind, body).err());
+    }
+
     for step in &plan.services {
-        if step.action != Action::Keep
-            && let Err(error) = check_service(&step.spec, &plan.stack, cluster)
-        {
-            errors.push(PlanError::service(&step.spec.name, error));
+        let mut result = match step.action {
+            Action::Keep => Ok(()),
+            Action::Create | Action::Update | Action::Rollback => {
+                check_service(&step.spec, &plan.stack, cluster)
+            }
+        };
+        // A rollback has no file in which the user could correct a mistake.
+        if plan.record != RecordChange::Consume {
+            result = result.and_then(|()| check_definition(&step.spec));
         }
+        errors.extend(
+            result
+                .err()
+                .map(|error| PlanError::service(&step.spec.name, error)),
+        );
     }
 
     PlanError::ensure_none(errors)
@@ -91,24 +104,74 @@ fn missing_objects(plan: &Plan, cluster: &Cluster) -> Vec<PlanError> {
     errors
 }
 
-fn check_file(kind: Kind, body: &FileBody) -> Result<(), SpecError> {
-    let FileBody {
-        name,
-        labels,
-        driver,
-        templating,
-        data,
-    } = body.clone();
+/// Checks a secret or config that is new or has changed. Content that the cluster already has is not judged again, as
+/// a database may have been initialised with exactly these bytes.
+fn check_file(kind: Kind, body: &FileBody) -> Result<(), PlanError> {
+    let name = body
+        .labels
+        .get(VERSION_OF.name)
+        .unwrap_or(&body.name)
+        .clone();
+    let Some(data) = &body.data else {
+        let kind = kind.name();
+        return Err(PlanError::StaleFile { kind, name });
+    };
+    let data = STANDARD.decode(data).unwrap_or_default();
+
+    // The files of a bind mount are stored as secrets too, and may have any content.
+    let is_declared_secret = kind == Kind::Secret && !body.labels.contains_key(SOURCE.name);
+    if is_declared_secret && is_windows_text(&data) {
+        return Err(PlanError::WindowsText(name));
+    }
+
+    check_file_spec(kind, body, &data).map_err(|source| PlanError::InvalidFile {
+        kind,
+        name: body.name.clone(),
+        source,
+    })
+}
+
+/// Reports whether data is text in UTF-16, or a single line, such as a password, with a byte order mark or a carriage
+/// return. The parsers of longer texts, such as PEM, accept those two.
+fn is_windows_text(data: &[u8]) -> bool {
+    let Ok(text) = encoding::decode(data) else {
+        return false;
+    };
+
+    if let [0xff, 0xfe, ..] | [0xfe, 0xff, ..] = data {
+        // A random key may begin with the same bytes, and is then often valid UTF-16.
+        return text.is_ascii() || text.ends_with('\n');
+    }
+    let is_one_line = text.trim_end().lines().count() <= 1;
+    let line_end = &data[data.trim_ascii_end().len()..];
+    is_one_line && (data.starts_with("\u{feff}".as_bytes()) || line_end.contains(&b'\r'))
+}
+
+fn check_file_spec(kind: Kind, body: &FileBody, data: &[u8]) -> Result<(), SpecError> {
     let spec = FileSpec {
-        name,
-        labels,
-        driver,
-        templating,
+        name: body.name.clone(),
+        labels: body.labels.clone(),
+        driver: body.driver,
+        templating: body.templating.clone(),
     };
 
     if FileSpec::parse(kind, &spec.to_json())?.is_template() {
-        let payload = data.and_then(|data| STANDARD.decode(data).ok());
-        templates::check_payload(&payload.unwrap_or_default())?;
+        templates::check_payload(data)?;
+    }
+    Ok(())
+}
+
+/// Fails if the file defines a service in a way that cannot work, even if it is deployed like that.
+fn check_definition(spec: &ServiceSpec) -> Result<(), ServiceError> {
+    labels::check_service(spec, None)?;
+
+    for reference in spec.task_template.container_spec.files() {
+        if let Some(file) = reference.file.filter(|file| file.uid.is_empty()) {
+            return Err(ServiceError::UnknownOwner {
+                kind: reference.kind.name(),
+                target: file.name.clone(),
+            });
+        }
     }
     Ok(())
 }
@@ -186,3 +249,6 @@ fn check_engine(spec: &ServiceSpec, cluster: &Cluster) -> Result<(), ServiceErro
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests;

@@ -19,6 +19,18 @@ pub(crate) enum PlanError {
         name: String,
         source: SpecError,
     },
+    #[error(
+        "{kind} {name}: its source cannot be used, and the cluster would keep its earlier content; correct the \
+         source, or remove the {kind} from the file"
+    )]
+    StaleFile { kind: &'static str, name: String },
+    #[error(
+        "secret {0} has a byte order mark, UTF-16 or CRLF, which programs would take as part of its value; save it \
+         as UTF-8 without them. To keep these bytes, use 'shoal secret create', and mark the secret as external"
+    )]
+    WindowsText(String),
+    #[error("network {name}: {source}")]
+    InvalidNetwork { name: String, source: SpecError },
     #[error("{kind} not found: {name}; run 'shoal {kind} create {name} FILE' to create it")]
     MissingFile { kind: &'static str, name: String },
     #[error(
@@ -60,6 +72,11 @@ pub(crate) enum ServiceError {
         "{setting} needs Docker Engine, which none of its nodes has; leave it out, or add such a node"
     )]
     NeedsEngine { setting: String },
+    #[error(
+        "only the owner can read {kind} {target}, and the ID of the container's user is not known; add 'uid:' with \
+         that ID to the {kind}'s entry, which is 'uid: \"0\"' for root, or remove its 'mode:'"
+    )]
+    UnknownOwner { kind: &'static str, target: String },
     #[error("no service can join the ingress network")]
     JoinsIngress,
     #[error(

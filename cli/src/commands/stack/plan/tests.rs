@@ -276,11 +276,8 @@ fn a_label_of_shoal_works_or_the_plan_says_why_not() {
     };
     let works = plan("shoal.standby=1m").unwrap();
     assert!(works.services[0].spec.standby().is_some() && works.warnings.is_empty());
-    let warnings = plan("shoal.stanby=1m").unwrap().warnings.concat();
-    assert!(
-        warnings.contains("did you mean shoal.standby?"),
-        "{warnings}"
-    );
+    let refusal = plan("shoal.stanby=1m").unwrap_err();
+    assert!(refusal.contains("did you mean shoal.standby?"), "{refusal}");
     let refusal = plan("shoal.schedule=@daily").unwrap_err();
     assert!(
         refusal.contains("only a job can have a schedule"),

@@ -19,6 +19,8 @@ use crate::commands::stack::rollback_record::Record;
 use crate::commands::stack::{belongs, revisions, suffixed_name};
 use crate::flags::secrets::VERSION_OF_LABEL;
 
+mod owners;
+
 /// The placeholder for the ID of an object that does not exist yet.
 const PLACEHOLDER_ID: &str = "0";
 
@@ -73,9 +75,7 @@ impl<'a> Versions<'a> {
         let mut used = BTreeSet::new();
         for service in cluster.services.values() {
             let stack = service.spec.labels.get(NAMESPACE_LABEL);
-            for file in service.spec.task_template.container_spec.files() {
-                used.insert((stack, file.id));
-            }
+            used.extend(used_ids(&service.spec, cluster).map(|id| (stack, id)));
         }
         Self { by_name, used }
     }
@@ -102,19 +102,23 @@ pub(super) fn choose(stack: &Stack, cluster: &Cluster, plan: &mut Plan) -> Chose
     for (kind, wanted) in defined(stack) {
         if let Entry::Vacant(entry) = chosen.entry((kind, wanted.name.clone())) {
             let stored = versions.of(kind, &wanted.name);
+            // An unused object whose source cannot be read is harmless, unless its earlier content would stay.
+            if wanted.data.is_none() && stored.is_empty() {
+                continue;
+            }
             entry.insert(plan_version(kind, wanted, stored, cluster, plan));
         }
     }
 
     // A name that has no entry yet is external. It gets the current version, which its own stack may have edited.
-    for used in stack
+    for (kind, name) in stack
         .services
         .iter()
-        .flat_map(|service| service.spec.task_template.container_spec.files())
+        .flat_map(|service| used_names(&service.spec))
     {
-        if let Some(external) = versions.current(used.kind, used.name) {
+        if let Some(external) = versions.current(kind, name) {
             chosen
-                .entry((used.kind, used.name.to_owned()))
+                .entry((kind, name.to_owned()))
                 .or_insert_with(|| external.spec.name.clone());
         }
     }
@@ -192,16 +196,21 @@ pub(crate) fn used_ids<'a>(
         .chain(of_routes)
 }
 
+/// Returns the kind and name of the secrets and configs that a spec mounts, or that its routes name.
+fn used_names(spec: &ServiceSpec) -> impl Iterator<Item = (Kind, &str)> {
+    let mounted = spec.task_template.container_spec.files();
+    mounted
+        .map(|file| (file.kind, file.name))
+        .chain(labels::files(&spec.labels))
+}
+
 /// Returns the current version of each secret or config that an earlier spec uses, and that was removed since.
 pub(super) fn successors(spec: &ServiceSpec, cluster: &Cluster) -> Chosen {
     let versions = Versions::new(cluster);
-    let mounted = spec.task_template.container_spec.files();
-    let used = mounted
-        .map(|file| (file.kind, file.name))
-        .chain(labels::files(&spec.labels));
 
     let mut chosen = Chosen::new();
-    for (kind, name) in used.filter(|(kind, name)| cluster.file(*kind, name).is_none()) {
+    for (kind, name) in used_names(spec).filter(|(kind, name)| cluster.file(*kind, name).is_none())
+    {
         let first_name = name.rsplit_once(".v").map_or(name, |(first, _)| first);
         let current = versions
             .current(kind, name)
@@ -213,8 +222,10 @@ pub(super) fn successors(spec: &ServiceSpec, cluster: &Cluster) -> Chosen {
     chosen
 }
 
-/// Points a spec's references to the chosen versions.
+/// Completes a spec's references with the chosen versions, and with the owners that the file leaves open.
 pub(super) fn resolve(spec: &mut ServiceSpec, chosen: &Chosen, cluster: &Cluster) {
+    owners::assign(spec, cluster);
+
     labels::rename_files(&mut spec.labels, |kind, name| {
         chosen.get(&(kind, name.to_owned())).cloned()
     });

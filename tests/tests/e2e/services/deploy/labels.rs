@@ -44,6 +44,6 @@ fn follow_advice(lab: &Lab) -> Result<()> {
     ensure!(deploy("shoal.standby=1m")?.success()? == "nothing to change\n");
 
     // The containers have the label too, and those of a one-off task must not inherit it.
-    shoal.ok(&["run", "--service", "app_db", "true"])?;
+    shoal.ok(&["run", "--service", "app_db", "sleep", "0"])?;
     Ok(())
 }

@@ -22,6 +22,9 @@ pub const REPORTS_MAX: usize = STANDBY_VOLUMES_MAX * 3 / 2;
 /// Upper bound on [`VolumeReport::error`] in bytes.
 pub const ERROR_BYTES_MAX: usize = 400;
 
+/// Label that marks an anonymous volume. Source: Docker Engine 23.
+pub const LABEL_ANONYMOUS: &str = "com.docker.volume.anonymous";
+
 /// Label of a volume that was set aside. Its value is the former name.
 pub const LABEL_SET_ASIDE: &str = "shoal.set-aside";
 

@@ -40,7 +40,7 @@ pub(crate) enum VolumeCommand {
     Move(mv::MoveArgs),
     /// Fail over to the standby copy of a volume, or to a volume that was set aside
     Promote(promote::PromoteArgs),
-    /// Remove unused volumes on all nodes, named ones as well
+    /// Remove unused anonymous volumes on all nodes
     Prune(prune::PruneArgs),
     /// Create or replace a volume from a tar archive on STDIN
     Restore(restore::RestoreArgs),

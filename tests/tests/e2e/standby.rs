@@ -149,7 +149,7 @@ fn fail_over_and_back(lab: &Lab) -> Result<()> {
             .all(|copy| copy.node == "n2" && copy.generation > 1))
     })?;
     shoal(lab, "service rm reader")?;
-    shoal(lab, "volume prune -f")?;
+    shoal(lab, "volume prune -af")?;
     ensure!(
         fs::metadata(files_of(lab, "db.aside-1")?.join("rows"))?.len() == written,
         "n2 wrote after the promotion"

@@ -2,6 +2,7 @@
 
 use shoal_protocol::docker_api::{NodeVolume, NodeVolumes};
 use shoal_protocol::text::units::human_size;
+use shoal_protocol::volume::LABEL_ANONYMOUS;
 
 use super::{list_on_all_nodes, path, replace};
 use crate::client::Client;
@@ -12,18 +13,25 @@ use crate::prompt::is_confirmed;
 /// Flags of `volume prune`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct PruneArgs {
+    /// Remove all unused volumes, not just anonymous ones
+    #[arg(short, long)]
+    all: bool,
     /// Do not prompt for confirmation
     #[arg(short, long)]
     force: bool,
 }
 
-/// Removes the volumes that no container and no service uses, on all nodes.
+/// Removes the volumes that no container and no service uses, on all nodes. The volumes that a service keeps for its
+/// image or for a mount without a source have names, so they too need `--all`.
 pub(crate) async fn run(client: &Client, args: PruneArgs) -> Result<(), CliError> {
     let nodes = list_on_all_nodes(client, true).await?;
     let all = nodes
         .iter()
         .flat_map(|node| node.volumes.iter().map(move |volume| (node, volume)));
-    let unused: Vec<_> = all.filter(|(_, volume)| volume.is_dangling()).collect();
+    let unused: Vec<_> = all
+        .filter(|(_, volume)| volume.is_dangling())
+        .filter(|(_, volume)| args.all || volume.labels.contains_key(LABEL_ANONYMOUS))
+        .collect();
     if !args.force && !unused.is_empty() {
         confirm_removal(&unused)?;
     }
@@ -56,13 +64,14 @@ pub(crate) async fn run(client: &Client, args: PruneArgs) -> Result<(), CliError
         print(&format!("Deleted Volumes:\n{deleted}\n"))?;
     }
     print(&format!("Total reclaimed space: {}\n", human_size(bytes)))?;
-    warn(&left_over(client).await);
+    if args.all {
+        warn(&left_over(client).await);
+    }
     failed.map_or(Ok(()), Err)
 }
 
 fn confirm_removal(unused: &[(&NodeVolumes, &NodeVolume)]) -> Result<(), CliError> {
-    let mut text =
-        "WARNING! This will remove all volumes not used by at least one container, with their data:\n".to_owned();
+    let mut text = "WARNING! This will remove these unused volumes, with their data:\n".to_owned();
     for (node, volume) in unused {
         text.push_str(&format!("  {} on {}\n", volume.name, node.hostname));
     }

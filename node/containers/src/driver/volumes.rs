@@ -9,12 +9,10 @@ use std::time::UNIX_EPOCH;
 
 use async_trait::async_trait;
 use serde::{Deserialize, Serialize};
+pub use shoal_protocol::volume::LABEL_ANONYMOUS;
 use shoal_protocol::{TaskId, WallTime};
 
 use super::DriverError;
-
-/// Label that marks an anonymous volume. Source: Docker Engine 23.
-pub const LABEL_ANONYMOUS: &str = "com.docker.volume.anonymous";
 
 /// Management of a node's named volumes.
 #[async_trait]

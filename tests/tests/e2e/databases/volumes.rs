@@ -191,7 +191,13 @@ fn back_up_and_restore(lab: &Lab, node: usize) -> Result<()> {
         "it does not begin where its volume is"
     );
 
-    let pruned = shoal.ok(&["volume", "prune", "--force"])?;
+    let unasked = shoal.run(&["volume", "prune", "--all"])?;
+    ensure!(
+        unasked.code == 1 && unasked.stderr.contains("--force"),
+        "{unasked:?}"
+    );
+    shoal.ok(&["volume", "prune", "--force"])?;
+    let pruned = shoal.ok(&["volume", "prune", "--all", "--force"])?;
     ensure!(
         pruned.starts_with("Deleted Volumes:\ncopy on n1\n\n"),
         "{pruned}"

@@ -21,7 +21,7 @@ pub(super) fn check(store: &Store, findings: &mut Findings) {
 
         let text = format!(
             "node {} has {percent}% of the volumes that it can report; at 100%, {consequence}; remove unused ones with \
-             'shoal volume rm' or 'shoal volume prune'",
+             'shoal volume rm' or 'shoal volume prune --all'",
             status.hostname
         );
         if percent < 100 {

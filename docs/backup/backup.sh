@@ -18,6 +18,16 @@ list_volumes() {
     | length as $count | .[] | "\(.Name) \(.NodeID) \(.Name)\(if $count > 1 then ".\(.Hostname)" else "" end).tar"' /data.json
 }
 
+# Prints a line for each host directory with a service's data: one that a deployment created, or that ties the service
+# to its node. No node can make a consistent copy of such a directory.
+list_directories() {
+  api /services >/services.json
+  jq -r '.[].Spec | . as $spec | .TaskTemplate.ContainerSpec.Mounts[]?
+    | select(.Type == "bind" and (.ReadOnly | not) and (.Source | test("^/(dev|proc|sys|run|var/run)(/|$)") | not))
+    | select(.BindOptions.CreateMountpoint or $spec.Labels["shoal.stack.node"])
+    | select(env.SKIP == "" or (.Source | test(env.SKIP) | not)) | "\(.Source) of service \($spec.Name)"' /services.json
+}
+
 # back_up_volume NAME NODE ARCHIVE stores the standby copy of a volume if that is healthy. Otherwise the node makes a
 # copy, for which it stops the volume's tasks briefly. "set -e" does not apply here, as the caller tests the result.
 back_up_volume() {
@@ -64,6 +74,13 @@ case $1 in
         status=1
       fi
     done </volumes.txt
+
+    list_directories >/directories.txt
+    while read -r directory; do
+      echo "cannot back up the host directory $directory; mount a named volume instead and deploy with" \
+        "--migrate-data, or leave the directory out with BACKUP_SKIP" >&2
+      status=1
+    done </directories.txt
     exit $status
     ;;
   prune)

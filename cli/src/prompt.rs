@@ -42,9 +42,7 @@ fn read_line() -> std::io::Result<String> {
 /// Asks a question on a terminal. Without a terminal, fails with a reference to the flag that skips the question.
 pub(crate) fn confirm(question: &str) -> Result<bool, CliError> {
     if !stdin().is_terminal() {
-        return Err(CliError::Failed(
-            "cannot ask for confirmation without a terminal; use --yes".to_owned(),
-        ));
+        return Err(unanswered("--yes"));
     }
     eprint!("{question} [y/N] ");
     let answer = read_line()
@@ -52,12 +50,24 @@ pub(crate) fn confirm(question: &str) -> Result<bool, CliError> {
     Ok(["y", "yes"].contains(&answer.to_lowercase().as_str()))
 }
 
-/// Prints a warning and asks for confirmation. As in Docker's client, only "y" means yes.
+/// Prints a warning and asks for confirmation. As in Docker's client, only "y" means yes, and the answer may come from
+/// a pipe. If there is neither a terminal nor an answer, fails with a reference to the flag that skips the question.
 pub(crate) fn is_confirmed(warning: &str) -> Result<bool, CliError> {
     eprint!("{warning}Are you sure you want to continue? [y/N] ");
     let answer = read_line()
         .map_err(|error| CliError::Failed(format!("failed to read standard input: {error}")))?;
+
+    if answer.is_empty() && !stdin().is_terminal() {
+        eprintln!();
+        return Err(unanswered("--force"));
+    }
     Ok(answer.eq_ignore_ascii_case("y"))
+}
+
+fn unanswered(flag: &str) -> CliError {
+    CliError::Failed(format!(
+        "cannot ask for confirmation without a terminal; use {flag}"
+    ))
 }
 
 /// The flag for the passphrase of a backup.

@@ -3,9 +3,8 @@
 use std::time::{Duration, Instant};
 
 use shoal_protocol::credentials::token::Role;
-use shoal_protocol::docker_api::{KnownVolume, Node, Service, Task};
+use shoal_protocol::docker_api::{Node, Service, Task};
 use shoal_protocol::spec::Availability;
-use shoal_protocol::spec::image_volumes::keeper;
 
 use crate::client::Client;
 use crate::commands::{node, tasks};
@@ -13,7 +12,7 @@ use crate::error::CliError;
 use crate::filter::{Filter, query};
 use crate::flags::optional::set;
 use crate::flags::service::{change_labels, one_of};
-use crate::output::{print, warn};
+use crate::output::print;
 
 /// Interval for polling the tasks of a drained node.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -66,15 +65,8 @@ pub(crate) async fn run(client: &Client, args: UpdateArgs) -> Result<(), CliErro
     print(&format!("{}\n", args.node))
 }
 
-/// Drains a node, and waits until its tasks are being stopped. Prints which of them keep running, and which leave data
-/// behind.
+/// Drains a node, and waits until its tasks are being stopped. Prints which of them keep running.
 async fn drain(client: &Client, node: &Node) -> Result<(), CliError> {
-    // An older daemon lacks the route, which must not prevent the drain.
-    let mut volumes: Vec<KnownVolume> = client.get("/shoal/data").await.unwrap_or_default();
-    // A volume with a record of its services keeps them on its node.
-    volumes.retain(|volume| {
-        volume.node_id == node.id && keeper(&volume.name).is_some() && volume.services.is_empty()
-    });
     node::write(client, node).await?;
 
     for task in wait_for_drain(client, &node.id).await? {
@@ -91,24 +83,8 @@ async fn drain(client: &Client, node: &Node) -> Result<(), CliError> {
             tasks::slot_name(&task),
             crate::table::printable(reason)
         );
-        if !task.status.err.is_empty() {
-            volumes.retain(|volume| !volume.mounted_by.contains(&service.spec.name));
-        }
     }
-
-    warn(&Vec::from_iter(
-        volumes.iter().filter_map(describe_left_volume),
-    ));
     Ok(())
-}
-
-fn describe_left_volume(volume: &KnownVolume) -> Option<String> {
-    let KnownVolume { name, hostname, .. } = volume;
-    let service = volume.mounted_by.first()?;
-    Some(format!(
-        "WARNING: {service} moves without its image's volume {name}; if that holds data, make {hostname} active again \
-         and run 'shoal service move {service} {hostname}'"
-    ))
 }
 
 /// Polls until every task that should still run on a node reports why, or the timeout expires. Returns those tasks.

@@ -10,7 +10,7 @@ use shoal_protocol::text::units::Nanos;
 use crate::client::Client;
 use crate::error::CliError;
 use crate::flags::optional::set;
-use crate::output::{print, warn};
+use crate::output::print;
 
 /// Interval at which the progress of a rotation is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -56,7 +56,11 @@ pub(crate) async fn run(client: &Client, args: CaArgs) -> Result<(), CliError> {
     }
 
     let swarm: Swarm = client.get("/swarm").await?;
-    print(&swarm.tls_info.trust_root)
+    print(&swarm.tls_info.trust_root)?;
+    if args.rotate {
+        check_all_rotated(client, &swarm).await?;
+    }
+    Ok(())
 }
 
 /// Requests a new root certificate. Returns the value of the rotation counter that identifies the request.
@@ -77,7 +81,7 @@ async fn converge(client: &Client, rotation: u64, bar: &ProgressBar) -> Result<(
         let swarm: Swarm = client.get("/swarm").await?;
         let has_new_root = swarm.spec.ca_config.force_rotate >= rotation;
         if has_new_root && !swarm.root_rotation_in_progress {
-            return warn_of_former_keys(client, &swarm).await;
+            return Ok(());
         }
 
         let nodes: Vec<Node> = client.get("/nodes").await?;
@@ -93,20 +97,24 @@ async fn converge(client: &Client, rotation: u64, bar: &ProgressBar) -> Result<(
     }
 }
 
-/// Names the nodes that were down during the rotation, and so still trust the former root.
-async fn warn_of_former_keys(client: &Client, swarm: &Swarm) -> Result<(), CliError> {
-    let mut nodes: Vec<Node> = client.get("/nodes").await?;
-    nodes.retain(|node| node.description.tls_info.trust_root != swarm.tls_info.trust_root);
+/// Fails if nodes were down during the rotation, and so still trust the former root.
+async fn check_all_rotated(client: &Client, swarm: &Swarm) -> Result<(), CliError> {
+    let nodes: Vec<Node> = client.get("/nodes").await?;
+    let away: Vec<&str> = nodes
+        .iter()
+        .filter(|node| node.description.tls_info.trust_root != swarm.tls_info.trust_root)
+        .map(|node| &*node.description.hostname)
+        .collect();
+    if away.is_empty() {
+        return Ok(());
+    }
 
-    let warnings = nodes.iter().map(|node| {
-        format!(
-            "node {0} is away and still trusts the former keys, so an older backup can control it until it reconnects; \
-             if those keys are in other hands, run 'shoal node rm --force {0}', and join the machine again",
-            node.description.hostname
-        )
-    });
-    warn(&Vec::from_iter(warnings));
-    Ok(())
+    Err(CliError::Failed(format!(
+        "the keys were replaced, but an older backup can control the nodes that are down and still trust the former \
+         keys: {}; bring them back, or run 'shoal node rm --force {}' and join the machines again",
+        away.join(", "),
+        away.join(" ")
+    )))
 }
 
 fn progress_bar(quiet: bool) -> ProgressBar {

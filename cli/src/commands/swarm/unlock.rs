@@ -29,6 +29,11 @@ pub(crate) async fn run(client: &Client, _: UnlockArgs) -> Result<(), CliError> 
 
     let key = read_hidden("Enter unlock key")
         .map_err(|error| CliError::Failed(format!("failed to read the unlock key: {error}")))?;
+    if key.is_empty() {
+        let text = "the unlock key is empty; enter it, or pass it on standard input";
+        return Err(CliError::Failed(text.to_owned()));
+    }
+
     client
         .post::<_, Value>("/swarm/unlock", &json!({"UnlockKey": key}))
         .await

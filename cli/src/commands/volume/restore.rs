@@ -47,6 +47,13 @@ pub(crate) async fn run(client: &Client, args: RestoreArgs) -> Result<(), CliErr
         }
     }
 
+    // A worker cannot report the users of volumes, and restores all the same.
+    if args.node.is_none()
+        && let Ok(Some(refusal)) = check_elsewhere(client, &args.volume).await
+    {
+        return Err(CliError::Failed(refusal));
+    }
+
     let node = args.node.as_deref().unwrap_or_default();
     upload(client, &args.volume, node).await?;
 
@@ -55,6 +62,38 @@ pub(crate) async fn run(client: &Client, args: RestoreArgs) -> Result<(), CliErr
         warn(&[format!("WARNING: {warning}")]);
     }
     Ok(())
+}
+
+/// Returns a refusal if services would keep using the volume of this name on another node.
+async fn check_elsewhere(client: &Client, name: &str) -> Result<Option<String>, CliError> {
+    let node = node_id(client, None).await?;
+    let mut known = replace::known(client).await?;
+    if used_elsewhere(name, &node, &known).is_none() {
+        return Ok(None);
+    }
+
+    // Right after a cluster is restored, its former nodes are not yet known to be down.
+    let nodes: Vec<NodeVolumes> = client.get("/shoal/volumes").await?;
+    let responds = |id: &str| {
+        nodes
+            .iter()
+            .any(|node| node.id == id && node.error.is_empty())
+    };
+    known.retain(|volume| responds(&volume.node_id));
+    Ok(used_elsewhere(name, &node, &known))
+}
+
+fn used_elsewhere(name: &str, node: &str, known: &[KnownVolume]) -> Option<String> {
+    let used = known.iter().find(|volume| {
+        let is_in_use = !volume.services.is_empty() && !volume.mounted_by.is_empty();
+        volume.name == name && volume.node_id != node && is_in_use && volume.outage.is_empty()
+    })?;
+    Some(format!(
+        "{} would keep using the volume {name} of node {}; use --replace to replace its data, or --node to create a \
+         second volume of that name",
+        used.mounted_by.join(", "),
+        used.hostname
+    ))
 }
 
 async fn upload(client: &Client, volume: &str, node: &str) -> Result<(), CliError> {
@@ -242,6 +281,25 @@ mod tests {
     use shoal_protocol::json::read_value;
 
     use super::*;
+
+    #[test]
+    fn a_volume_in_use_on_another_node_is_not_restored_beside_it() {
+        let known = |outage: &str| {
+            [KnownVolume {
+                name: "db".to_owned(),
+                node_id: "n2".to_owned(),
+                services: vec!["db".to_owned()],
+                mounted_by: vec!["db".to_owned()],
+                outage: outage.to_owned(),
+                ..KnownVolume::default()
+            }]
+        };
+
+        let refusal = used_elsewhere("db", "n1", &known("")).unwrap();
+        assert!(refusal.contains("--replace"), "{refusal}");
+        assert_eq!(used_elsewhere("db", "n1", &known("n2 is down")), None);
+        assert_eq!(used_elsewhere("other", "n1", &known("")), None);
+    }
 
     #[test]
     fn a_restored_volume_that_no_service_would_mount_gets_a_warning() {

@@ -78,7 +78,7 @@ fn rotate_twice(lab: &Lab) -> Result<()> {
     lab.node(3).crash()?;
     let partial = rotate()?;
     let is_named =
-        partial.stderr.contains("node n3 is away") && partial.stderr.lines().count() == 1;
-    ensure!(partial.code == 0 && is_named, "{partial:?}");
+        partial.stderr.contains("former keys: n3;") && partial.stderr.lines().count() == 1;
+    ensure!(partial.code == 1 && is_named, "{partial:?}");
     Ok(())
 }

@@ -67,7 +67,12 @@ fn replaced(lab: &Lab) -> Result<()> {
     // A user requests new keys.
     let before = disconnects(lab)?;
     let load = Load::start(lab, &[1, 2, 3, 4], PUBLISHED, 50);
-    let root = lab.node(3).shoal().ok(&["ca", "--rotate"])?;
+    let rotation = lab.node(3).shoal().run(&["ca", "--rotate"])?;
+    ensure!(
+        rotation.code == 1 && rotation.stderr.contains("n5"),
+        "{rotation:?}"
+    );
+    let root = rotation.stdout;
     ensure!(
         root != old_root && root.starts_with("-----BEGIN CERTIFICATE-----"),
         "{root}"

@@ -43,9 +43,6 @@ pub(crate) struct DeployArgs {
     /// Query the registry to resolve image digest and supported platforms
     #[arg(long, value_enum, default_value = "always", value_name = "WHEN")]
     resolve_image: ResolveImage,
-    /// Run a migration even if it is older than the one that ran last
-    #[arg(long)]
-    run_old_migrations: bool,
     /// Deploy only this service, with the migrations that it depends on
     #[arg(long, value_name = "NAME", conflicts_with = "prune")]
     service: Vec<String>,
@@ -135,7 +132,6 @@ async fn deploy(
     let options = Options {
         prunes: args.prune,
         migrates: args.migrate_data == Some(true),
-        runs_old_migrations: args.run_old_migrations,
         skips_checks: args.apply.skip_checks,
         selection,
     };

@@ -24,7 +24,6 @@ pub(super) mod handover;
 #[cfg(test)]
 mod handover_tests;
 mod migrations;
-mod old_migrations;
 mod release;
 pub(super) mod review;
 pub(super) mod rollback;
@@ -90,8 +89,6 @@ pub(super) struct ServiceStep {
     pub(super) on_failure: OnFailure,
     /// True if another service waits for this one to complete.
     pub(super) is_one_shot: bool,
-    /// True for a migration that is not run, because a newer one has.
-    pub(super) is_outdated: bool,
     /// The deployed service of which this is the new name; empty if there is none.
     pub(super) renamed_from: String,
     /// True if `--migrate-data` would give it the volumes that are named after that service.

@@ -12,10 +12,16 @@ use shoal_tests::wait::wait_until;
 use crate::{WAIT, check, cluster};
 
 /// Lines of earlier surfaces that this version does not have, with the reason. They begin with these words.
-const CORRECTED: [(&str, &str); 1] = [(
-    "shoal network create x exits with 1",
-    "since 0.2, a network without a driver is one of the node",
-)];
+const CORRECTED: [(&str, &str); 2] = [
+    (
+        "shoal network create x exits with 1",
+        "since 0.2, a network without a driver is one of the node",
+    ),
+    (
+        "flag shoal stack deploy --run-old-migrations",
+        "since 0.8, each migration that the file names runs",
+    ),
+];
 
 fn start_from_release(release: &Release) -> Result<()> {
     let cluster = cluster(2, Driver::Embedded, |config| {

@@ -16,7 +16,7 @@ use super::diff::Change;
 use super::error::PlanError;
 use super::{
     Action, Plan, RecordChange, Removal, ServiceStep, checks, diff, exposed_secrets, guard,
-    handover, migrations, old_migrations, release, versions, volumes,
+    handover, migrations, release, versions, volumes,
 };
 use crate::commands::stack::binds::Translation;
 use crate::commands::stack::cluster::Cluster;
@@ -31,7 +31,6 @@ use crate::commands::stack::{belongs, discovery};
 pub(crate) struct Options {
     pub(crate) prunes: bool,
     pub(crate) migrates: bool,
-    pub(crate) runs_old_migrations: bool,
     pub(crate) skips_checks: bool,
     pub(crate) selection: Selection,
 }
@@ -140,14 +139,6 @@ fn plan_service(
 ) -> Option<Previous> {
     let running = cluster.services.get(&step.spec.name);
     postpone_new_labels(&mut step);
-
-    if let Some(running) = running
-        && !options.runs_old_migrations
-        && old_migrations::hold_back(&mut step, running, cluster, plan)
-    {
-        plan.services.push(step);
-        return None;
-    }
 
     plan.notes.extend(note_rename(&mut step, renames));
     // This comes before reruns are planned, as a retry of an unchanged service is nothing to roll back.

@@ -32,7 +32,6 @@ pub(super) fn rerun(plan: &mut Plan, cluster: &Cluster) {
         let (earlier, later) = plan.services.split_at_mut(position + 1);
         let step = &mut earlier[position];
         if !step.is_one_shot
-            || step.is_outdated
             || step.spec.mode.is_job()
             || has_new_tasks(step, cluster)
             || history_record::was_interrupted_after(cluster, &plan.stack, &step.spec.name)
@@ -73,6 +72,9 @@ fn has_new_tasks(step: &ServiceStep, cluster: &Cluster) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+    use shoal_protocol::json::read_value;
+
     use crate::commands::stack::testing::Fixture;
 
     fn file(web: &str) -> String {
@@ -97,6 +99,23 @@ mod tests {
             let plan = fixture.plan(&file(web)).unwrap();
             assert_eq!(plan.written(plan.services.len()), want, "{web}");
         }
+    }
+
+    #[test]
+    fn a_migration_that_ran_in_an_earlier_revision_runs_again() {
+        let with_signup = |value: &str| {
+            let schema = format!("schema: {{environment: [SIGNUP={value}], ");
+            file("image: a").replace("schema: {image", &format!("{schema}image"))
+        };
+        let mut fixture = Fixture::upgraded();
+        let task = json!({"Slot": 1, "DesiredState": "shutdown", "Status": {"State": "complete"}});
+        let tasks = vec![read_value(task).unwrap()];
+        fixture.cluster.tasks.insert("s_schema".to_owned(), tasks);
+        fixture.release(&with_signup("off"), "");
+        fixture.release(&with_signup("on"), "");
+
+        let plan = fixture.plan(&with_signup("off")).unwrap();
+        assert_eq!(plan.written(plan.services.len()), ["s_schema"]);
     }
 
     #[test]

@@ -17,8 +17,10 @@ use crate::table::printable;
 
 mod credential_helper;
 pub(crate) mod credential_store;
+mod node_images;
 mod resolver;
 
+pub(crate) use node_images::{is_loaded_on_a_node, is_on_a_node};
 pub(crate) use resolver::{Resolver, Unpinned};
 
 /// The name of Docker Hub in Docker's configuration files.

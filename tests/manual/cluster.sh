@@ -69,7 +69,7 @@ prepare_guestbook() {
 deploy_guestbook() {
   prepare_guestbook "$@"
   openssl rand -hex 16 >~/guestbook/password.txt
-  run shoal stack deploy --quiet --build -c ~/guestbook/compose.yml
+  run shoal stack deploy --quiet -c ~/guestbook/compose.yml
   eventually 30 curl -fs -d Ada "https://$SITE"
 }
 

@@ -124,7 +124,7 @@ save() {
 
 plan() {
   save "$1" compose.yml
-  run shoal stack deploy --dry-run "${@:2}"
+  run shoal stack deploy --dry-run --resolve-image never "${@:2}"
 }
 
 shows() {

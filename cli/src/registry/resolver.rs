@@ -68,7 +68,7 @@ pub(crate) struct Unpinned {
     /// True if the registry has responded that it has no such image, as some do for one that needs a login.
     pub(crate) is_missing: bool,
     /// True if the daemon's node has an image under the tag that may have been loaded.
-    pub(crate) may_be_loaded: bool,
+    may_be_loaded: bool,
 }
 
 impl Unpinned {

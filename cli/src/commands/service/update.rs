@@ -149,6 +149,9 @@ pub(crate) async fn run(client: &Client, args: UpdateArgs) -> Result<(), CliErro
         }
         None => None,
     };
+    if let Some(unpinned) = &unpinned {
+        refuse_stale_image(client, &spec, &service.spec, &unpinned.cause).await?;
+    }
 
     estimate_pause(client, &spec, Some(&service.spec)).await;
 
@@ -168,6 +171,32 @@ pub(crate) async fn run(client: &Client, args: UpdateArgs) -> Result<(), CliErro
         resolves,
     };
     send(client, request, &name, args.wait).await
+}
+
+/// Fails if the lookup of a tag has failed, and the nodes may have an earlier image from the registry under that tag.
+/// The update would succeed with the old code. With any other tag, the nodes pull it or the update fails.
+async fn refuse_stale_image(
+    client: &Client,
+    spec: &ServiceSpec,
+    old: &ServiceSpec,
+    cause: &str,
+) -> Result<(), CliError> {
+    let image = &spec.task_template.container_spec.image;
+    if image.contains('@') {
+        return Ok(());
+    }
+
+    let running = old.task_template.container_spec.image_to_pull();
+    let is_stale = running.starts_with(&format!("{image}@"))
+        || registry::is_on_a_node(client, image).await?
+            && !registry::is_loaded_on_a_node(client, image).await?;
+    if is_stale {
+        return Err(CliError::Failed(format!(
+            "failed to look up {image} in its registry: {cause}; try again, or add --no-resolve-image to accept an \
+             earlier image of that tag"
+        )));
+    }
+    Ok(())
 }
 
 /// Restores a service's previous spec and waits until the service has converged.

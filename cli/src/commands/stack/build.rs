@@ -13,9 +13,7 @@ use shoal_protocol::docker_api::{Node, Service};
 use shoal_protocol::image::{Reference, oci_architecture};
 use shoal_protocol::spec::{Platform, ServiceSpec};
 
-pub(crate) use self::lookup::is_on_a_node;
 pub(crate) use self::upload::Images;
-pub(crate) use shoal_protocol::image::is_built;
 
 use self::archive::SavedImage;
 use self::builder::Builder;
@@ -23,29 +21,27 @@ use self::source::Source;
 use crate::client::Client;
 use crate::error::CliError;
 use crate::output::warn;
-use crate::registry::RegistryArgs;
 
 mod archive;
 mod builder;
-mod lookup;
 mod source;
 mod upload;
 
-/// The flags of a deployment that affect builds.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Mode {
-    /// True to also build the services that already have an image.
-    pub(crate) rebuild: bool,
-    /// True to build nothing that `rebuild` does not ask for.
-    pub(crate) dry_run: bool,
-    /// Whether and how a registry is queried for an image that could be built instead.
-    pub(crate) registry: RegistryArgs,
+/// Which services with a `build` section are built.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Mode {
+    /// Those whose sources are on this machine.
+    IfPresent,
+    /// All, so that missing sources fail the deployment.
+    Always,
+    Never,
 }
 
 /// The specs of the deployed services by name.
 type Running<'a> = BTreeMap<&'a str, &'a ServiceSpec>;
 
-/// Builds the images that are needed and writes their names into the specs. Changes nothing in the cluster.
+/// Builds the images and writes their names into the specs. Changes nothing in the cluster, so a dry run builds too:
+/// only the builder can tell whether an image has changed.
 pub(crate) async fn prepare(
     client: &Client,
     stack: &mut Stack,
@@ -56,7 +52,7 @@ pub(crate) async fn prepare(
         .iter()
         .map(|old| (&*old.spec.name, &old.spec))
         .collect();
-    let sources = choose_sources(client, &stack.services, &running, mode).await?;
+    let sources = choose_sources(&stack.services, &running, mode)?;
 
     let mut images = Images::default();
     // Services with the same `build` section, such as a web server and its workers, share one build.
@@ -69,22 +65,11 @@ pub(crate) async fn prepare(
         let spec = &mut service.spec;
         match source {
             Source::Running => {
-                eprintln!(
-                    "{} keeps its built image; add --build to ship changed code",
-                    spec.name
-                );
+                eprintln!("{} is not built, and keeps its image", spec.name);
                 copy_image(spec, running[&*spec.name]);
             }
-            Source::Named => eprintln!(
-                "{} runs the image that the file names; add --build to build it instead",
-                spec.name
-            ),
+            Source::Named => eprintln!("{} is not built, and runs {}", spec.name, image_of(spec)),
             Source::SameAs(_) => {}
-            Source::Build if mode.dry_run && !mode.rebuild => {
-                images.unbuilt.push(spec.name.clone());
-                // The ID is not known without a build, so the plan shows a placeholder.
-                set_image(spec, &built_name(spec, &"0".repeat(64))?, Vec::new());
-            }
             Source::Build => match builds.iter_mut().find(|(other, _)| *other == build) {
                 Some((_, specs)) => specs.push(spec),
                 None => builds.push((build, vec![spec])),
@@ -113,51 +98,51 @@ fn copy_shared_images(services: &mut [StackService], sources: &[Source]) {
     }
 }
 
-/// Returns the source of each service. As with Compose, an image that the file names is built if it cannot be pulled.
-async fn choose_sources(
-    client: &Client,
+/// Returns the source of each service. Fails if a service would have no image.
+fn choose_sources(
     services: &[StackService],
     running: &Running<'_>,
     mode: Mode,
 ) -> Result<Vec<Source>, CliError> {
-    let mut own = Vec::new();
+    let mut sources = Vec::new();
     for service in services {
-        let old = running.get(&*service.spec.name).copied();
-        own.push(source::own(service, old, mode.rebuild));
-    }
+        let builds = service.build.as_ref().is_some_and(|build| match mode {
+            Mode::IfPresent => build.is_forced || has_sources(build),
+            Mode::Always => true,
+            Mode::Never => false,
+        });
 
-    let mut sources = source::share(services, &own);
-    for (index, service) in services.iter().enumerate() {
-        // An unreachable registry is no reason to replace the running image.
-        let is_deployed = running
-            .get(&*service.spec.name)
-            .is_some_and(|old| source::names_same_image(service, old));
-        if let Some(build) = &service.build
-            && sources[index] == Source::Named
-            && !is_deployed
-            && let Some(cause) = lookup::why_missing(client, &service.spec, mode.registry).await?
-            && can_build(build).await
-        {
-            warn(&[format!(
-                "{} is built, as no node has image {} and it cannot be pulled: {cause}",
-                service.spec.name,
-                image_of(&service.spec)
-            )]);
-            own[index] = Source::Build;
-            sources = source::share(services, &own);
-        }
+        let name = &service.spec.name;
+        let Some(source) = source::own(service, running.get(&**name).copied(), builds) else {
+            let remedy = match mode {
+                Mode::Never => "deploy without --no-build",
+                Mode::IfPresent | Mode::Always => "deploy where its Dockerfile is",
+            };
+            return Err(CliError::Failed(format!(
+                "{name} has no built image yet; {remedy}, or name one in 'image'"
+            )));
+        };
+        sources.push(source);
     }
-    Ok(sources)
+    Ok(source::share(services, &sources))
 }
 
-/// Returns false on a machine that has the Compose file, but lacks the sources or a builder.
-async fn can_build(build: &Build) -> bool {
+/// Returns false on a machine that has the Compose file, but not the project's code. A default Dockerfile counts even
+/// if the file names another one, so that a mistyped name fails the build.
+fn has_sources(build: &Build) -> bool {
     let context = Path::new(&build.context);
-    let dockerfile = context.join(build.dockerfile.as_deref().unwrap_or("Dockerfile"));
     // A context that is not an absolute path is a URL, which needs no local files.
-    let has_sources =
-        !context.is_absolute() || build.dockerfile_inline.is_some() || dockerfile.exists();
-    has_sources && build.unsupported.is_empty() && Builder::find().await.is_ok()
+    if !context.is_absolute() {
+        return true;
+    }
+    if build.dockerfile_inline.is_some() {
+        return context.exists();
+    }
+
+    let named = build.dockerfile.as_deref().into_iter();
+    named
+        .chain(["Dockerfile", "Containerfile"])
+        .any(|name| context.join(name).exists())
 }
 
 async fn build_all(
@@ -200,8 +185,8 @@ async fn build_image(
     if !build.unsupported.is_empty() {
         let keys = build.unsupported.join(", ");
         let cause = format!(
-            "these keys of 'build' are not supported: {keys}; remove them, or build the image yourself and name it in \
-             'image'"
+            "these keys of 'build' are not supported: {keys}; remove them, or build the image yourself, name it in \
+             'image', and deploy with --no-build"
         );
         return Err(build_error(spec, cause));
     }
@@ -322,6 +307,26 @@ fn set_image(spec: &mut ServiceSpec, image: &str, platforms: Vec<Platform>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_sources_are_present_if_a_dockerfile_is() {
+        for (file, named, want) in [
+            ("Dockerfile", None, true),
+            ("Containerfile", None, true),
+            ("web.docker", Some("web.docker"), true),
+            ("Dockerfile", Some("mistyped"), true),
+            ("compose.yml", None, false),
+        ] {
+            let context = tempfile::tempdir().unwrap();
+            std::fs::write(context.path().join(file), "").unwrap();
+            let build = Build {
+                context: context.path().display().to_string(),
+                dockerfile: named.map(str::to_owned),
+                ..Build::default()
+            };
+            assert_eq!(has_sources(&build), want, "{file}, {named:?}");
+        }
+    }
 
     #[test]
     fn an_image_is_built_for_the_nodes() {

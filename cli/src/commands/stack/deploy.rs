@@ -21,7 +21,7 @@ use crate::client::Client;
 use crate::error::CliError;
 use crate::filter::query;
 use crate::output::warn;
-use crate::registry::{RegistryArgs, Resolver};
+use crate::registry::Resolver;
 
 /// Flags of `stack deploy`.
 #[derive(Debug, clap::Args)]
@@ -30,13 +30,16 @@ pub(crate) struct DeployArgs {
     files: FileArgs,
     #[command(flatten)]
     apply: ApplyArgs,
-    /// Build the images of services with a 'build' section, and send them to the nodes
+    /// Build every service with a 'build' section [default: those whose sources are present]
     #[arg(long)]
     build: bool,
     /// Migrate a service's data if the file changes its storage; false deploys without the data [default: ask on a
     /// terminal, else refuse]
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     migrate_data: Option<bool>,
+    /// Build nothing: a service keeps its built image, or runs the one that 'image' names
+    #[arg(long, conflicts_with = "build")]
+    no_build: bool,
     /// Prune services that are no longer referenced
     #[arg(long)]
     prune: bool,
@@ -113,13 +116,10 @@ async fn deploy(
     selection.drop_builds_of_others(&mut stack);
     let commit = git::commit(&stack.directory).await;
 
-    let mode = build::Mode {
-        rebuild: args.build,
-        dry_run: args.apply.dry_run,
-        registry: RegistryArgs {
-            with_registry_auth: args.apply.with_registry_auth,
-            no_resolve_image: args.resolve_image == ResolveImage::Never,
-        },
+    let mode = match (args.build, args.no_build) {
+        (true, _) => build::Mode::Always,
+        (_, true) => build::Mode::Never,
+        _ => build::Mode::IfPresent,
     };
     let built = build::prepare(client, &mut stack, &running, mode).await?;
 

@@ -4,13 +4,12 @@ use clap::ValueEnum;
 use serde_json::Value;
 use shoal_compose::IMAGE_LABEL;
 use shoal_protocol::docker_api::Service;
+use shoal_protocol::image::{is_built, is_digest};
 use shoal_protocol::spec::{ServiceSpec, TaskTemplate};
 
-use super::build::{is_built, is_on_a_node};
 use crate::client::Client;
 use crate::error::CliError;
-use crate::output::warn;
-use crate::registry::{self, RegistryArgs, Resolver, Unpinned};
+use crate::registry::{self, RegistryArgs, Resolver, Unpinned, is_loaded_on_a_node, is_on_a_node};
 
 /// When an image's digest is looked up in its registry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -27,11 +26,12 @@ pub(super) struct Pinned {
     pub(super) has_new_image: bool,
     /// True if only the service's stored login works, so that it must not be replaced.
     pub(super) keeps_login: bool,
-    /// Why the deployment has to fail.
+    /// Says that the registry has refused the image, or does not have it.
     pub(super) denial: Option<String>,
 }
 
-/// Pins the image of a spec, or keeps the old digest if the file names the same image as before.
+/// Pins the image of a spec, or keeps the old digest if the file names the same image as before. Fails if its
+/// registry cannot be reached, as the tag may have a new image there.
 pub(super) async fn pin(
     client: &Client,
     resolver: &mut Resolver,
@@ -73,34 +73,16 @@ pub(super) async fn pin(
             unpinned = None;
         }
 
-        // An unreachable registry is no reason to replace tasks.
-        let pinned = format!("{}@", spec.task_template.container_spec.image);
-        kept =
-            kept.filter(|old| unpinned.is_some() && old.container_spec.image.starts_with(&pinned));
-        // A tag that has vanished would leave the old code running, as a denied one would.
-        let is_refused =
-            |unpinned: &Unpinned| unpinned.is_denied || unpinned.is_missing && kept.is_some();
-        if let Some(denied) = unpinned
-            .as_ref()
-            .filter(|unpinned| is_refused(unpinned) && !unpinned.may_be_loaded)
+        // Without a response from the registry, the service keeps its digest and its platforms.
+        kept = kept.filter(|_| unpinned.is_some());
+        if let Some(unpinned) = unpinned
+            && needs_registry(client, &named, &unpinned, kept).await?
         {
-            // An image that was loaded on the nodes has no digest from a registry, and needs none.
-            if kept.is_some() || !is_on_a_node(client, &named).await? {
-                result.denial =
-                    Some(describe_denial(spec, &denied.cause, with_registry_auth).await);
+            if !unpinned.is_denied && !unpinned.is_missing {
+                return Err(CliError::Failed(describe_outage(spec, &unpinned.cause)));
             }
+            result.denial = Some(describe_denial(spec, &unpinned.cause, with_registry_auth).await);
         }
-
-        let warning = match unpinned {
-            _ if result.denial.is_some() => None,
-            Some(unpinned) if kept.is_some() => Some(format!(
-                "{} keeps its digest, as image {named} could not be accessed: {}",
-                spec.name, unpinned.cause
-            )),
-            Some(unpinned) => unpinned.warning(),
-            None => None,
-        };
-        warn(warning.as_slice());
     }
 
     let template = &mut spec.task_template;
@@ -128,6 +110,24 @@ pub(super) async fn pin(
     }
     result.has_new_image = registry::has_new_image(client, &running.id).await?;
     Ok(result)
+}
+
+/// Returns true unless the image that the file has `named` is certain although its lookup has failed. `running` is the
+/// template that the service has for the same name.
+async fn needs_registry(
+    client: &Client,
+    named: &str,
+    unpinned: &Unpinned,
+    running: Option<&TaskTemplate>,
+) -> Result<bool, CliError> {
+    if named.contains('@') || is_digest(named) {
+        let is_refused = unpinned.is_denied || unpinned.is_missing;
+        return Ok(is_refused && !is_on_a_node(client, named).await?);
+    }
+
+    let is_from_registry =
+        running.is_some_and(|template| template.container_spec.image_to_pull().contains('@'));
+    Ok(is_from_registry || !is_loaded_on_a_node(client, named).await?)
 }
 
 /// Fails if the image of an earlier spec is on no node, and came from no registry. Returns a warning if its registry
@@ -172,6 +172,15 @@ fn keep_platforms(new: &mut TaskTemplate, running: &TaskTemplate) {
     if !platforms.is_empty() && !new.placement.platforms.is_empty() {
         new.placement.platforms.clone_from(platforms);
     }
+}
+
+fn describe_outage(spec: &ServiceSpec, cause: &str) -> String {
+    let (name, image) = (&spec.name, &spec.task_template.container_spec.image);
+    format!(
+        "service {name}: failed to look up {image} in its registry: {cause}; try again, or deploy with \
+         '--resolve-image changed' to keep the image that a service has, or with '--resolve-image never' to leave a new \
+         tag to the nodes"
+    )
 }
 
 /// Explains that a registry denies an image. The user's login stays on the client by default, since the cluster would

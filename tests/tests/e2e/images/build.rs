@@ -1,4 +1,4 @@
-//! `shoal stack deploy --build`: images are built beside the client, and reach all nodes without a registry.
+//! `shoal stack deploy`: images are built beside the client, and reach all nodes without a registry.
 
 use std::fs;
 use std::path::Path;
@@ -71,14 +71,16 @@ pub(super) fn ship(lab: &Lab) -> Result<()> {
     let first = deploy(lab, &app, &[])?.success()?;
     ensure!(first.contains("(2 of 2 layers)"), "{first}");
     runs(2, "one")?;
-    let unchanged = deploy(lab, &app, &["--build"])?.success()?;
+    let unchanged = deploy(lab, &app, &[])?.success()?;
     ensure!(
         !unchanged.contains("Sending") && !unchanged.contains("Updating"),
         "{unchanged}"
     );
 
     fs::write(app.join("code"), "two")?;
-    let second = deploy(lab, &app, &["--build"])?.success()?;
+    let planned = deploy(lab, &app, &["--dry-run"])?.success()?;
+    ensure!(planned.contains("send image app-web:shoal-"), "{planned}");
+    let second = deploy(lab, &app, &[])?.success()?;
     ensure!(
         second.contains("(1 of 2 layers)") && !second.contains("(2 of 2 layers)"),
         "{second}"

@@ -61,9 +61,18 @@ fn ship(lab: &Lab) -> Result<()> {
     deploy(lab, &app, "buildah", &[])?.success()?;
     all_run("one")?;
     fs::write(app.join("code"), "two")?;
-    ensure!(deploy(lab, &app, "buildah", &[])?.success()? == "nothing to change\n");
-    deploy(lab, &app, "docker", &["--build"])?.success()?;
-    all_run("two")
+    let refused = deploy(lab, &app, "none", &[])?;
+    ensure!(
+        refused.code == 1 && refused.stderr.contains("--no-build"),
+        "{refused:?}"
+    );
+    ensure!(deploy(lab, &app, "none", &["--no-build"])?.success()? == "nothing to change\n");
+    deploy(lab, &app, "docker", &[])?.success()?;
+    all_run("two")?;
+
+    fs::remove_file(app.join("Dockerfile"))?;
+    ensure!(deploy(lab, &app, "none", &[])?.success()? == "nothing to change\n");
+    Ok(())
 }
 
 /// Deploys the application in `app`. The directory above it has buildah's store and the program `docker`.

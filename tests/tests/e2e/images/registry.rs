@@ -176,9 +176,27 @@ fn stack(lab: &Lab, registry: &Registry, pinned: &str) -> Result<()> {
         "shop_a",
     ])?;
     ensure!(
-        image.trim() == pinned && again.code == 0 && !again.stderr.contains("keeps its digest"),
+        image.trim() == pinned && again.code == 0,
         "{image} {again:?}"
     );
+
+    // Nothing listens at this port.
+    let offline = pinned.replace(&registry.image("1"), "localhost:1/app:1");
+    for (image, flags, code) in [
+        ("localhost:1/app:1", &[][..], 1),
+        ("localhost:1/app:1", &["--resolve-image=never"], 0),
+        (&offline, &[], 0),
+    ] {
+        fs::write(&file, format!("services: {{a: {{image: '{image}'}}}}"))?;
+        let planned = node
+            .shoal()
+            .run(&[&deploy[..], &["--dry-run"], flags].concat())?;
+        let names_flag = planned.stderr.contains("--resolve-image changed");
+        ensure!(
+            planned.code == code && names_flag == (code == 1),
+            "{image}: {planned:?}"
+        );
+    }
     node.shoal().ok(&["stack", "rm", "shop"]).map(drop)
 }
 

@@ -72,7 +72,8 @@ impl Builder {
             chosen => format!("{BUILDER_VARIABLE} is '{chosen}', which is not a working builder"),
         };
         Err(CliError::Failed(format!(
-            "failed to build: {cause}; install podman, buildah, or docker with a running engine"
+            "failed to build: {cause}; install podman, buildah, or docker with a running engine, or deploy with \
+             --no-build to leave the code as it is"
         )))
     }
 

@@ -20,26 +20,28 @@ pub(super) enum Source {
     SameAs(usize),
 }
 
-/// Decides for one service as Compose does: an image is built on request, or if the service would have none.
-pub(super) fn own(service: &StackService, running: Option<&ServiceSpec>, rebuild: bool) -> Source {
+/// Decides for one service, which `builds` or not. Returns `None` if it would have no image.
+pub(super) fn own(
+    service: &StackService,
+    running: Option<&ServiceSpec>,
+    builds: bool,
+) -> Option<Source> {
     let Some(build) = &service.build else {
-        return Source::Named;
+        return Some(Source::Named);
     };
 
-    if rebuild || build.is_forced {
-        Source::Build
-    } else if running.is_some_and(|old| is_built(image_of(old)) && names_same_image(service, old)) {
-        Source::Running
-    } else if build.has_image {
-        Source::Named
+    // An edit of `image:` asks for that image.
+    let runs_build = running.is_some_and(|old| {
+        is_built(image_of(old))
+            && old.labels.get(IMAGE_LABEL) == service.spec.labels.get(IMAGE_LABEL)
+    });
+    if builds {
+        Some(Source::Build)
+    } else if runs_build {
+        Some(Source::Running)
     } else {
-        Source::Build
+        build.has_image.then_some(Source::Named)
     }
-}
-
-/// Returns false after an edit of `image:`, which asks for that image.
-pub(super) fn names_same_image(service: &StackService, running: &ServiceSpec) -> bool {
-    running.labels.get(IMAGE_LABEL) == service.spec.labels.get(IMAGE_LABEL)
 }
 
 /// Gives a built image to all services that name it, because with Compose they would find it under its tag.
@@ -78,7 +80,7 @@ fn tags<'a>(build: &'a Build, spec: &'a ServiceSpec) -> impl Iterator<Item = Str
 }
 
 /// Returns the canonical form of an image name; `None` if it has a digest, which no build changes.
-pub(super) fn tag(image: &str) -> Option<String> {
+fn tag(image: &str) -> Option<String> {
     Reference::parse(image)
         .filter(|reference| reference.digest.is_none())?
         .tagged()
@@ -102,15 +104,16 @@ mod tests {
     }
 
     #[test]
-    fn an_image_is_built_on_request_or_if_there_is_none() {
-        let built = "app:shoal-0123456789ab";
-        for (name, has_image, running, rebuild, want) in [
-            ("the first deployment", false, None, false, New),
-            ("the file names an image", true, None, false, Named),
-            ("it was built", true, Some(("app", built)), false, Running),
-            ("on request", true, Some(("app", built)), true, New),
-            ("another name", true, Some(("app:1", built)), false, Named),
-            ("no name now", false, Some(("nginx", "nginx")), false, New),
+    fn a_service_that_is_not_built_keeps_its_build_or_runs_the_named_image() {
+        let built = Some(("app", "app:shoal-0123456789ab"));
+        let renamed = Some(("app:1", "app:shoal-0123456789ab"));
+        for (name, has_image, running, builds, want) in [
+            ("the first build", true, None, true, Some(New)),
+            ("a later build", true, built, true, Some(New)),
+            ("it was built", true, built, false, Some(Running)),
+            ("the file names an image", true, None, false, Some(Named)),
+            ("another name", true, renamed, false, Some(Named)),
+            ("no image at all", false, None, false, None),
         ] {
             let build = Build {
                 has_image,
@@ -118,7 +121,7 @@ mod tests {
             };
             let running = running.map(|(written, image)| service(written, image, None).spec);
             let service = service("app", "app", Some(build));
-            assert_eq!(own(&service, running.as_ref(), rebuild), want, "{name}");
+            assert_eq!(own(&service, running.as_ref(), builds), want, "{name}");
         }
     }
 

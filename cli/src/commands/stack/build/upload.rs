@@ -28,8 +28,6 @@ pub(crate) struct Images {
     uploads: Vec<Upload>,
     /// The names of all built images, including those that the manager already has.
     names: BTreeSet<String>,
-    /// The services whose image a dry run has not built.
-    pub(super) unbuilt: Vec<String>,
 }
 
 #[derive(Debug)]
@@ -81,15 +79,10 @@ impl Images {
 
     /// Returns one line of the plan for each image.
     pub(crate) fn describe(&self) -> Vec<String> {
-        let unbuilt = self
-            .unbuilt
+        self.uploads
             .iter()
-            .map(|service| format!("build and send the image of {service}"));
-        let uploads = self
-            .uploads
-            .iter()
-            .map(|upload| format!("send image {}", upload.summary()));
-        unbuilt.chain(uploads).collect()
+            .map(|upload| format!("send image {}", upload.summary()))
+            .collect()
     }
 
     /// Sends the images to all ready nodes. Fails unless the manager has them afterwards.

@@ -169,6 +169,9 @@ impl Level {
     /// ([`crate::spec::ContainerSpec::host_namespace`]).
     pub const HOST_NAMESPACES: Level = Level(9);
 
+    /// From this level on, a slot remembers that its tasks keep running ([`crate::value::Slot::keeps_running`]).
+    pub const IMPLIED_RESTARTS: Level = Level(9);
+
     /// Refuses `feature` if this level is below `needed`, the level that introduced it.
     pub fn require(self, needed: Level, feature: &str) -> Result<(), LevelTooLow> {
         if self >= needed {

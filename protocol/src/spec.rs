@@ -158,6 +158,20 @@ impl ServiceSpec {
         !self.mode.is_job() && self.task_template.restart_policy.condition != RestartCondition::Any
     }
 
+    /// Returns true if the service's Compose file does not say whether it keeps running or is a one-off step. Its tasks
+    /// then show that; see [`crate::value::Slot::keeps_running`]. A user who sets `any` or `none` later has said it.
+    pub fn has_implied_restart(&self) -> bool {
+        let policy = &self.task_template.restart_policy;
+        self.labels
+            .contains_key(crate::labels::table::IMPLIED_RESTART.name)
+            && (policy.is_absent() || policy.condition == RestartCondition::OnFailure)
+    }
+
+    /// Returns true for a service that is not a job, but whose tasks may be done once they exit with 0.
+    pub fn may_complete(&self) -> bool {
+        self.stays_complete() || self.has_implied_restart()
+    }
+
     /// Returns true for a step of a release that other services wait for. Its work may not be safe to repeat, so a task
     /// that may have started stays on its node.
     pub fn is_migration(&self) -> bool {

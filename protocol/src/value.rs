@@ -484,6 +484,9 @@ pub struct Slot {
     pub passed: Option<(TaskId, WallTime)>,
     /// `None` until the first restart, and below [`Level::COUNTED_RESTARTS`].
     pub restarts: Option<Restarts>,
+    /// True once a task of a service with [an implied restart](crate::spec::ServiceSpec::has_implied_restart) has
+    /// proved to be no one-off step. False below [`Level::IMPLIED_RESTARTS`].
+    pub keeps_running: bool,
 }
 
 /// How often the restart policy has replaced a task that had ended. Unlike the history, this is never trimmed.
@@ -522,6 +525,7 @@ impl Slot {
     /// Returns the number of trailing fields that are zero. Each encodes to one byte.
     fn trailing_zero_fields(&self) -> usize {
         let unset = [
+            !self.keeps_running,
             self.restarts.is_none(),
             self.passed.is_none(),
             self.reasons.is_empty(),

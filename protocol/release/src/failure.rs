@@ -40,7 +40,9 @@ pub enum Failure {
     #[error("the new version has crashed: {0}")]
     Crashed(String),
     /// A task that has to keep running has exited with 0.
-    #[error("it exited with status 0, but has to keep running")]
+    #[error(
+        "it exited with status 0, but has to keep running; if it should run only once, set 'restart: \"no\"'"
+    )]
     Exited,
     /// Its tasks keep failing, the last one with this error.
     #[error("its tasks keep failing: {0}")]

@@ -88,7 +88,7 @@ impl Monitor {
             .any(|task| task.state == TaskState::Complete);
         let has_kept_running = service.tasks.iter().any(is_running) && !has_completed;
         monitor.must_keep_running =
-            has_kept_running && spec.checks_readiness() && spec.stays_complete();
+            has_kept_running && spec.checks_readiness() && spec.may_complete();
         monitor
     }
 

@@ -116,7 +116,7 @@ fn is_last(service: &ServiceState, task: &TaskSummary) -> bool {
 
     task.desired == TaskState::Shutdown
         && match task.state {
-            TaskState::Complete => has_limit || policy.condition == RestartCondition::OnFailure,
+            TaskState::Complete => has_limit || service.spec.may_complete(),
             TaskState::Failed => has_limit,
             _ => false,
         }

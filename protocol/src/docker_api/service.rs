@@ -143,7 +143,7 @@ impl Service {
     /// Returns `None` if there are none, and for a job.
     pub fn completed_replicas(&self) -> Option<u64> {
         let completed = self.service_status?.completed_tasks;
-        (self.spec.stays_complete() && completed > 0).then_some(completed)
+        (self.spec.may_complete() && completed > 0).then_some(completed)
     }
 }
 

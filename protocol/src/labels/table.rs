@@ -104,6 +104,13 @@ pub const IMPLIED_PARALLELISM: Label = internal(
     "its file does not set the pace of updates, so they start one extra task per node",
 );
 
+/// See [`crate::spec::ServiceSpec::has_implied_restart`].
+pub const IMPLIED_RESTART: Label = internal(
+    "shoal.stack.implied-restart",
+    Place::Service,
+    "its file has no `restart`, so an exit with 0 is final until a task has listened or run for 30 s",
+);
+
 /// See [`crate::spec::ServiceSpec::is_migration`].
 pub const MIGRATION: Label = internal(
     "shoal.stack.migration",
@@ -447,6 +454,7 @@ pub const ALL: &[Label] = &[
     DATA_OF,
     IMPLIED_ORDER,
     IMPLIED_PARALLELISM,
+    IMPLIED_RESTART,
     MIGRATION,
     internal(
         "shoal.network.id",

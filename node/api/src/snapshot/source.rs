@@ -413,7 +413,7 @@ impl Source<'_> {
                 let state = self.state_of(task, up);
                 if mode.is_job() {
                     is_done |= is_complete(task, self.report_of(task), object.run_index());
-                } else if spec.stays_complete() {
+                } else if spec.may_complete() {
                     // An earlier success must not hide that the last run failed.
                     is_done |= age == 0
                         && state == TaskState::Complete

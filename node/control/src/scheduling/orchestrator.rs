@@ -250,6 +250,8 @@ pub struct Input<'a> {
     pub records_decisions: bool,
     /// True if all nodes can read [`Slot::restarts`].
     pub counts_restarts: bool,
+    /// True if all nodes can read [`Slot::keeps_running`].
+    pub implies_restarts: bool,
     /// The verdicts of ingress nodes; `None` unless new tasks are being judged by their responses.
     pub verdicts: Option<&'a Verdicts>,
     /// The other services that mount volumes of this one.

@@ -333,7 +333,7 @@ impl Contents {
         labels(html, &spec.labels);
 
         let counts = service.counts;
-        let completed = if spec.stays_complete() {
+        let completed = if spec.may_complete() {
             counts.completed
         } else {
             0

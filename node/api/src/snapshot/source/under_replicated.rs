@@ -15,6 +15,9 @@ use shoal_protocol::{NodeId, ServiceId, TaskState, WallTime};
 use super::Source;
 use crate::snapshot::ServiceHealth;
 
+/// Number of exits with 0 in a row from which a service with an implied restart is reported. One may be a `kill`.
+const REPEATED_EXITS_MIN: usize = 2;
+
 /// How long a task may take to start, without an error, before it counts as missing.
 const START_GRACE: Duration = Duration::from_secs(30);
 
@@ -32,7 +35,8 @@ impl Source<'_> {
         for (id, object, spec) in self.store.services() {
             let reason = self
                 .service_reason(id, object, spec, &up, now)
-                .or_else(|| self.unused_copy(spec, &copies));
+                .or_else(|| self.unused_copy(spec, &copies))
+                .or_else(|| repetition(spec, self.store.slots(id).map(|(_, slot)| slot)));
             let Some(reason) = reason else {
                 continue;
             };
@@ -56,7 +60,7 @@ impl Source<'_> {
         let mut services = Vec::new();
         for (id, object, spec) in self.store.services() {
             let counts = self.counts(id, object, spec, &up);
-            let done = if spec.stays_complete() {
+            let done = if spec.may_complete() {
                 counts.completed
             } else {
                 0
@@ -219,6 +223,25 @@ fn age(since: WallTime, now: WallTime) -> Duration {
     Duration::from_nanos(now.0.saturating_sub(since.0))
 }
 
+/// Returns a finding if a service keeps exiting with 0, and its file does not say whether it should start again. A slow
+/// one-off step and a worker that recycles itself look alike.
+fn repetition<'a>(spec: &ServiceSpec, mut slots: impl Iterator<Item = &'a Slot>) -> Option<String> {
+    let is_repeated = |slot: &Slot| {
+        let past = slot
+            .tasks
+            .iter()
+            .filter(|task| task.desired > TaskState::Running);
+        let exits = past.take_while(|task| task.last_seen == Some(TaskState::Complete));
+        slot.keeps_running && exits.count() >= REPEATED_EXITS_MIN
+    };
+
+    (spec.has_implied_restart() && slots.any(is_repeated)).then(|| {
+        "it keeps exiting with status 0 and is started again; set 'restart: always' if it should be, or \
+         'restart: \"no\"' if it should run once"
+            .to_owned()
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use shoal_control::state::store::Store;
@@ -364,6 +387,30 @@ mod tests {
         found
             .map(|service| (service.running, service.desired, service.reason))
             .collect()
+    }
+
+    #[test]
+    fn a_service_that_is_repeated_without_asking_for_it_is_reported() {
+        let mut spec = ServiceSpec::default();
+        let exited = SlotTask {
+            desired: TaskState::Shutdown,
+            last_seen: Some(TaskState::Complete),
+            ..SlotTask::default()
+        };
+        let is_reported = |spec: &ServiceSpec, exits, keeps_running| {
+            let slot = Slot {
+                keeps_running,
+                ..Slot::new(vec![exited.clone(); exits])
+            };
+            repetition(spec, [&slot].into_iter()).is_some()
+        };
+        assert!(!is_reported(&spec, 2, true), "its policy asks for it");
+
+        let label = shoal_protocol::labels::table::IMPLIED_RESTART.name;
+        spec.labels.insert(label.to_owned(), "true".to_owned());
+        assert!(is_reported(&spec, 2, true));
+        assert!(!is_reported(&spec, 1, true), "it was stopped once");
+        assert!(!is_reported(&spec, 2, false), "two versions of a step");
     }
 
     #[test]

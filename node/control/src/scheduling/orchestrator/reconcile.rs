@@ -69,6 +69,8 @@ pub(super) struct Reconciler<'a, 'w> {
     /// Node that the service's user chose for the first task of the current version.
     requested_node: Option<NodeId>,
     on_node_loss: OnNodeLoss,
+    /// True if any slot has [`Slot::keeps_running`].
+    has_kept_running: bool,
 }
 
 /// Upper bound on the rounds of one plan. Each round may stop tasks that no node has started yet, which frees capacity
@@ -119,6 +121,7 @@ impl<'a, 'w> Reconciler<'a, 'w> {
             stopped: Vec::new(),
             requested_node,
             on_node_loss: OnNodeLoss::effective(&desired.spec.labels, input.waits_for_data),
+            has_kept_running: input.slots.values().any(|slot| slot.keeps_running),
         }
     }
 

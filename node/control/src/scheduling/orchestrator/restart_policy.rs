@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
-use shoal_protocol::spec::{RESTART_DELAY_NANOS_DEFAULT, RestartCondition, RestartPolicy};
-use shoal_protocol::value::SlotTask;
+use shoal_protocol::spec::{
+    RESTART_DELAY_NANOS_DEFAULT, RestartCondition, RestartPolicy, ServiceSpec,
+};
+use shoal_protocol::value::{Slot, SlotTask};
 use shoal_protocol::{TaskState, Time};
 
 use super::slot::has_ended_by_itself;
@@ -22,6 +24,19 @@ pub fn recorded_attempts(past: &[SlotTask], index: u64) -> usize {
     past.iter()
         .filter(|task| task.index == index && has_ended_by_itself(task))
         .count()
+}
+
+/// Returns the policy that applies in a slot of a service whose tasks have the policy `written`.
+pub fn of_slot(written: &RestartPolicy, spec: &ServiceSpec, slot: &Slot) -> RestartPolicy {
+    let mut policy = written.clone();
+    if spec.has_implied_restart() {
+        policy.condition = if slot.keeps_running {
+            RestartCondition::Any
+        } else {
+            RestartCondition::OnFailure
+        };
+    }
+    policy
 }
 
 /// Returns the time between the end of a task and the start of the next.

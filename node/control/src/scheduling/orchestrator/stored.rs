@@ -78,6 +78,7 @@ impl Stored<'_> {
             remembers_homes: store.level() >= Level::REMEMBERED_DATA,
             guards: store.level() >= Level::GUARDED_UPDATES,
             counts_restarts: store.level() >= Level::COUNTED_RESTARTS,
+            implies_restarts: store.level() >= Level::IMPLIED_RESTARTS,
             records_decisions: store.level() >= Level::RECORDED_DECISIONS,
             verdicts: verdicts.as_ref(),
             sharers: &sharers,
@@ -98,6 +99,7 @@ impl Stored<'_> {
             reasons: slot.reasons.clone(),
             passed: slot.passed,
             restarts: slot.restarts.clone(),
+            keeps_running: slot.keeps_running,
         }
     }
 }

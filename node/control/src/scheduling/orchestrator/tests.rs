@@ -162,6 +162,7 @@ impl World {
             guards: true,
             records_decisions: true,
             counts_restarts: true,
+            implies_restarts: true,
             verdicts: self.verdicts.as_ref(),
             sharers: &self.sharers,
             now: self.now,

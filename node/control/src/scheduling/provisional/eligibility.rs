@@ -6,12 +6,15 @@ use std::time::Duration;
 use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::data_class::{DataClass, Event};
 use shoal_protocol::spec::templates::volume_names;
-use shoal_protocol::spec::{OnNodeLoss, ServiceSpec, TaskTemplate, UpdateOrder, validate};
+use shoal_protocol::spec::{
+    OnNodeLoss, RestartPolicy, ServiceSpec, TaskTemplate, UpdateOrder, validate,
+};
 use shoal_protocol::value::{Slot, SlotTask};
 use shoal_protocol::{NodeId, ServiceId, TaskId};
 
 use crate::network::http::declared::routes_of;
 use crate::scheduler::Node;
+use crate::scheduling::orchestrator::restart_policy;
 use crate::scheduling::orchestrator::task_context;
 use crate::state::store::Store;
 use crate::storage::data::class;
@@ -69,6 +72,11 @@ impl<'a> Original<'a> {
     /// Returns whether the task should still run, as far as this node knows.
     pub fn is_current(&self) -> bool {
         self.slot.current().any(|task| task.id == self.task.id)
+    }
+
+    /// Returns the policy by which the task is restarted.
+    pub fn restart_policy(&self) -> RestartPolicy {
+        restart_policy::of_slot(&self.template.restart_policy, self.spec, self.slot)
     }
 
     fn runs_once(&self) -> bool {

@@ -185,7 +185,7 @@ impl Starter {
             None => true,
             Some(TaskState::Rejected) => self.has_ended_for(task.id, REJECTED_DELAY, now),
             Some(state) => {
-                let policy = &original.template.restart_policy;
+                let policy = &original.restart_policy();
                 let seen = self
                     .restarts
                     .get(&(original.service, original.name))
@@ -327,7 +327,7 @@ fn is_finished(situation: Situation<'_>, original: &Original<'_>) -> bool {
         seen: &[],
         recorded: restart_policy::recorded_attempts(&original.slot.tasks, original.task.index),
     };
-    let policy = &original.template.restart_policy;
+    let policy = &original.restart_policy();
     !restart_policy::allows(policy, state, attempts, situation.now.time)
 }
 

@@ -3,6 +3,7 @@
 use anyhow::{Result, ensure};
 use shoal_tests::http;
 use shoal_tests::lab::Lab;
+use shoal_tests::wait::wait_until;
 
 use super::laptop::Laptop;
 use crate::{WAIT, check, formed, load_busybox};
@@ -87,6 +88,35 @@ fn a_wait_that_cannot_succeed_ends_with_its_cause() -> Result<()> {
         laptop
             .fail(&["--timeout", "2s"], &["timed out after 2s"])
             .map(drop)
+    })
+}
+
+#[test]
+#[ignore = "needs root"]
+fn without_a_restart_key_a_server_starts_again_and_a_step_does_not() -> Result<()> {
+    on_one_node(|lab, laptop| {
+        laptop.compose(
+            "services:
+  step: {<<: *idle, command: sleep 0}
+  server: {<<: *idle, deploy: {}, command: sh -c 'busybox httpd -p 80; until test -e /tmp/stop; do sleep 1; done'}",
+        )?;
+        laptop.deploy(&[])?;
+        let states = |service| {
+            let list = ["service", "ps", "--format", "{{.CurrentState}}", service];
+            lab.node(1).shoal().ok(&list)
+        };
+
+        laptop.expect("server", "touch /tmp/stop", "")?;
+        wait_until("the server runs again", WAIT, || {
+            let states = states("app_server")?;
+            Ok(states.contains("Running") && states.contains("Complete"))
+        })?;
+        let step = states("app_step")?;
+        ensure!(
+            step.lines().count() == 1 && step.starts_with("Complete"),
+            "{step}"
+        );
+        Ok(())
     })
 }
 

@@ -16,6 +16,7 @@ impl Reconciler<'_, '_> {
     pub(super) fn reconcile_slot(&mut self, name: SlotName, slot: &mut Slot) {
         self.data().remember_home(slot);
         self.remember_pass(slot);
+        self.remember_kept_running(slot);
         let Some(position) = head(slot) else {
             return self.fill(name, slot);
         };

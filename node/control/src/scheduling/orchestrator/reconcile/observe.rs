@@ -8,7 +8,7 @@ use shoal_protocol::value::{Slot, SlotTask, UpdateState};
 use shoal_protocol::{TaskState, WallTime};
 
 use super::Reconciler;
-use crate::scheduling::orchestrator::{is_lost, slot};
+use crate::scheduling::orchestrator::{is_lost, restart_policy, slot};
 
 impl Reconciler<'_, '_> {
     /// Records when tasks were first seen running or ended, and counts failures.
@@ -163,13 +163,15 @@ impl Reconciler<'_, '_> {
         let predecessor = slot.tasks[position + 1..]
             .iter()
             .find(|task| !self.desired.is_updated(task));
-        let follows_a_server = self.desired.spec.checks_readiness()
+        let spec = &self.desired.spec;
+        let follows_a_server = (spec.checks_readiness() || spec.has_implied_restart())
             && predecessor.is_some_and(|task| {
                 task.last_seen.or(self.state(task)) == Some(TaskState::Running)
             });
 
         self.state(&slot.tasks[position]) == Some(TaskState::Complete)
-            && self.restart_policy().condition != RestartCondition::Any
+            && restart_policy::of_slot(self.restart_policy(), spec, slot).condition
+                != RestartCondition::Any
             && !follows_a_server
     }
 

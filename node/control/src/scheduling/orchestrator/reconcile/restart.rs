@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use shoal_protocol::record::SlotName;
-use shoal_protocol::value::{Restarts, Slot};
+use shoal_protocol::value::{Restarts, Slot, SlotTask};
 use shoal_protocol::{TaskState, WallTime};
 
 use super::Reconciler;
@@ -20,7 +20,41 @@ use crate::status::findings::one_line;
 const REJECTED_DELAY: Duration = Duration::from_millis(250);
 const REJECTED_DELAY_MAX: Duration = Duration::from_secs(30);
 
+/// Time after which a running task counts as one that is meant to keep running, if its service does not say.
+const ONE_OFF_STEP_MAX: Duration = Duration::from_secs(30);
+
 impl Reconciler<'_, '_> {
+    /// Stores that a service with an implied restart is no one-off step, once one of its tasks has shown that. It stays
+    /// so, as the later runs of a worker that recycles itself may be short.
+    pub(super) fn remember_kept_running(&mut self, slot: &mut Slot) {
+        if slot.keeps_running
+            || !self.input.implies_restarts
+            || !self.desired.spec.has_implied_restart()
+        {
+            return;
+        }
+
+        let keeps_running =
+            self.has_kept_running || slot.current().any(|task| self.is_long_running(task));
+        slot.keeps_running = keeps_running;
+
+        // The slots that this round has passed follow in the next one.
+        self.needs_another_round |= keeps_running && !self.has_kept_running;
+        self.has_kept_running |= keeps_running;
+    }
+
+    /// Returns whether a task has listened on a port, or runs for longer than a one-off step.
+    fn is_long_running(&self, task: &SlotTask) -> bool {
+        let startup = self.report(task).and_then(|report| report.startup.as_ref());
+        if startup.is_some_and(|startup| !startup.ports.is_empty()) {
+            return true;
+        }
+
+        let since = self.observations.running.get(&task.id);
+        self.state(task) == Some(TaskState::Running)
+            && since.is_some_and(|since| self.is_due(*since + ONE_OFF_STEP_MAX))
+    }
+
     /// Restarts the ended task at `position` once its delay is over, or keeps it as history if the policy forbids that.
     pub(super) fn restart(
         &mut self,
@@ -140,7 +174,8 @@ impl Reconciler<'_, '_> {
             seen: self.observations.restarts(name, index),
             recorded: restart_policy::recorded_attempts(&slot.tasks[position + 1..], index),
         };
-        restart_policy::allows(self.restart_policy(), state, attempts, self.input.now.time)
+        let policy = restart_policy::of_slot(self.restart_policy(), &self.desired.spec, slot);
+        restart_policy::allows(&policy, state, attempts, self.input.now.time)
     }
 }
 

@@ -16,6 +16,19 @@ fn server(image: &str, restart: &str) -> String {
     of_stack(image, r#""shoal.update":"auto""#, restart)
 }
 
+/// Returns the spec of a service whose file has no `restart`.
+fn implied(replicas: u32, image: &str) -> String {
+    let labels = r#""Labels":{"shoal.stack.implied-restart":"true"},"Name""#;
+    spec(replicas, image, "").replacen(r#""Name""#, labels, 1)
+}
+
+/// Ends the task of a slot with 0, and returns whether it gets a successor.
+fn is_restarted(world: &mut World, number: u32) -> bool {
+    world.end(number, TaskState::Complete, "");
+    world.settle_and_wait(2);
+    world.slots[&SlotName::Replica(number)].current().count() == 1
+}
+
 /// Returns a world with one running task, and the number of that task's node.
 fn running(spec: &str) -> (World, u128) {
     let mut world = World::new(3, spec);
@@ -91,5 +104,58 @@ fn a_version_is_to_blame_only_once_two_nodes_have_refused_it() {
 
         world.settle_and_wait(10);
         assert_eq!(world.update_state(), Some(want), "{:?}", world.slots);
+    }
+}
+
+#[test]
+fn an_implied_restart_follows_an_exit_with_0_only_after_a_long_run() {
+    for (seconds, want) in [(0, false), (29, false), (30, true)] {
+        let (mut world, _) = running(&implied(1, "a"));
+        world.pass(Duration::from_secs(seconds));
+        world.settle();
+        assert_eq!(is_restarted(&mut world, 1), want, "{seconds} s");
+    }
+}
+
+#[test]
+fn a_task_that_has_listened_is_no_one_off_step() {
+    let (mut world, _) = running(&implied(1, "a"));
+    world.end(1, TaskState::Complete, "");
+    for report in world.reports.values_mut() {
+        report.startup = Some(shoal_protocol::value::Startup {
+            ports: [6379].into(),
+            seconds: 1,
+        });
+    }
+
+    world.settle_and_wait(2);
+    assert_eq!(world.current().len(), 1);
+}
+
+#[test]
+fn a_long_run_counts_for_new_holders_later_runs_and_new_replicas() {
+    let (mut world, _) = running(&implied(1, "a"));
+    world.settle_and_wait(2);
+    world.memory = Observations::default();
+    assert!(is_restarted(&mut world, 1));
+
+    world.set(&implied(2, "a"));
+    world.settle();
+    assert!(is_restarted(&mut world, 2));
+}
+
+#[test]
+fn with_an_implied_restart_only_a_finished_step_may_exit_in_its_next_version() {
+    for (has_exited, want) in [(false, Some(UpdateState::Paused)), (true, None)] {
+        let (mut world, _) = running(&implied(1, "a"));
+        if has_exited {
+            assert!(!is_restarted(&mut world, 1));
+        }
+
+        world.set(&implied(1, "b"));
+        world.settle();
+        world.end(1, TaskState::Complete, "");
+        world.settle_and_wait(10);
+        assert_eq!(world.update_state(), want);
     }
 }

@@ -117,6 +117,8 @@ pub(crate) fn evaluate(
             if let Some(value) = outer(name) {
                 reader.budget.charge(value.len())?;
                 variables.insert(name.to_owned(), value.to_owned());
+            } else {
+                reader.missing.note_definition(name, name);
             }
             continue;
         };
@@ -127,13 +129,19 @@ pub(crate) fn evaluate(
             .text(&template)
             .map_err(|fault| fault.with_line(line).in_file(path))?;
 
-        for unset in interpolator.unset {
+        let references = interpolator.references;
+        if let Some(missing) = reader.missing.behind(&references.set) {
+            reader.missing.note_definition(name, &missing);
+        }
+
+        for unset in references.unset {
             // A name with lowercase letters is more likely the rest of a password, which must not be printed.
             let unset = if unset.contains(char::is_lowercase) {
                 "..."
             } else {
                 &unset
             };
+            reader.missing.note_definition(name, unset);
             reader.warn(format!(
                 "{path}:{line}: the value of {name} loses ${unset}, as that variable is not set; set it, or put the \
                  value in single quotes"

@@ -160,6 +160,8 @@ fn parse_raw(
         if let Some(value) = value {
             reader.budget.charge(value.len())?;
             variables.insert(name.to_owned(), value.to_owned());
+        } else {
+            reader.missing.note_definition(name, name);
         }
     }
     Ok(variables)

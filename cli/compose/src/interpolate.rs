@@ -21,9 +21,20 @@ pub(crate) type Lookup<'a, 'v> = &'a dyn Fn(&str) -> Option<&'v str>;
 pub(crate) struct Interpolator<'a, 'v> {
     lookup: Lookup<'a, 'v>,
     budget: &'a Budget,
-    /// The variables that had neither a value nor a default.
+    pub(crate) references: References,
+}
+
+/// The variables that a text refers to.
+#[derive(Debug, Default)]
+pub(crate) struct References {
+    /// Those whose value was used.
+    pub(crate) set: BTreeSet<String>,
+    /// Those that had neither a value nor a default.
     pub(crate) unset: BTreeSet<String>,
 }
+
+/// Gets the keys above an interpolated text, the text as it is written, and its variables.
+pub(crate) type Visit<'a> = &'a dyn Fn(&[&str], &str, References) -> Result<(), Fault>;
 
 /// A part of a text with variables.
 enum Token<'a> {
@@ -41,26 +52,37 @@ impl<'a, 'v> Interpolator<'a, 'v> {
         Self {
             lookup,
             budget,
-            unset: BTreeSet::new(),
+            references: References::default(),
         }
     }
 
-    /// Interpolates all values of a tree, but not its keys.
-    pub(crate) fn tree(&mut self, node: &mut Node) -> Result<(), Fault> {
+    /// Interpolates all values of a tree, but not its keys. `keys` are those above `node`.
+    pub(crate) fn tree<'n>(
+        &mut self,
+        node: &'n mut Node,
+        keys: &mut Vec<&'n str>,
+        visit: Visit<'_>,
+    ) -> Result<(), Fault> {
         match &mut node.value {
             Value::Text(text) if text.contains('$') => {
-                *text = self
+                let value = self
                     .text(text)
                     .map_err(|fault| fault.with_line(node.line))?;
+                visit(keys, text, std::mem::take(&mut self.references))?;
+                *text = value;
             }
             Value::List(items) => {
                 for (index, item) in items.iter_mut().enumerate() {
-                    self.tree(item).map_err(|fault| fault.at(index))?;
+                    self.tree(item, keys, visit)
+                        .map_err(|fault| fault.at(index))?;
                 }
             }
             Value::Map(entries) => {
                 for (key, item) in entries {
-                    self.tree(item).map_err(|fault| fault.within(key))?;
+                    keys.push(key);
+                    self.tree(item, keys, visit)
+                        .map_err(|fault| fault.within(key))?;
+                    keys.pop();
                 }
             }
             Value::Null | Value::Bool(_) | Value::Integer(_) | Value::Float(_) | Value::Text(_) => {
@@ -123,6 +145,7 @@ impl<'a, 'v> Interpolator<'a, 'v> {
             ("-", None) | ("+", Some(_)) => self.expand(argument, depth + 1),
             (_, Some(value)) => {
                 self.budget.charge(value.len())?;
+                self.references.set.insert(name.to_owned());
                 Ok(value.to_owned())
             }
             ("+", None) => Ok(String::new()),
@@ -134,7 +157,7 @@ impl<'a, 'v> Interpolator<'a, 'v> {
                 )))
             }
             (_, None) => {
-                self.unset.insert(name.to_owned());
+                self.references.unset.insert(name.to_owned());
                 Ok(String::new())
             }
         }

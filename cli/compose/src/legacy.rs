@@ -34,8 +34,6 @@ pub struct Legacy {
     pub(crate) command: Option<Vec<String>>,
     /// Other keys that it ignores, each with the effect that it has now.
     pub(crate) ignored: Vec<(&'static str, Effect)>,
-    /// True if the restart policy is implied by a missing `restart`.
-    pub(crate) has_implied_restart: bool,
 }
 
 /// A variable with its legacy value.

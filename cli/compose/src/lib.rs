@@ -18,6 +18,7 @@ mod legacy;
 mod load;
 mod locate;
 mod merge;
+mod missing;
 mod model;
 mod normalize;
 mod output;
@@ -31,6 +32,7 @@ mod yaml;
 
 pub use error::{ComposeError, Fault};
 pub use legacy::Legacy;
+pub use missing::{MissingVariable, Setting};
 pub use project::Request;
 pub use reader::{FILE_BYTES_MAX, ReadFile, STDIN};
 pub use stack::{

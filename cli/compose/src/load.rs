@@ -7,7 +7,7 @@ use std::rc::Rc;
 use serde_json::{Value as Json, json};
 
 use crate::error::Fault;
-use crate::interpolate::{Interpolator, Variables};
+use crate::interpolate::{Interpolator, References, Variables};
 use crate::normalize::{self, Normalizer};
 use crate::reader::{ComposeFile, Reader};
 use crate::schema::{FILE, Field, SERVICE};
@@ -129,7 +129,7 @@ impl<'a> Loader<'a> {
             return Err(Fault::new("top-level object must be a mapping"));
         }
 
-        let mut tree = self.normalize(root, FILE, origin.scope)?;
+        let mut tree = self.normalize(root, &[], FILE, origin.scope)?;
         self.resolver(origin).file(&mut tree)?;
 
         for (index, entry) in items(&remove(&mut tree, "include")).enumerate() {
@@ -303,6 +303,11 @@ impl<'a> Loader<'a> {
             }
         };
 
+        let reader = self.reader;
+        reader
+            .missing
+            .inherit(&reader.budget, text(&extends["service"]), key)?;
+
         merge::reset(&mut base, &resets["services"][key]);
         merge::merge_definition(&mut base, service, SERVICE);
         Ok(base)
@@ -326,7 +331,7 @@ impl<'a> Loader<'a> {
             };
 
             let service = self
-                .service(node, origin)
+                .service(key, node, origin)
                 .map_err(|fault| fault.in_service(key).in_file(&file.name))?;
             merge::reset(&mut merged, &document.resets["services"][key]);
             merge::merge_definition(&mut merged, service, SERVICE);
@@ -338,36 +343,47 @@ impl<'a> Loader<'a> {
     }
 
     /// Normalizes one service, and resolves its paths.
-    fn service(&self, node: &Node, origin: Origin<'_>) -> Result<Json, Fault> {
-        let mut service = self.normalize(node, SERVICE, origin.scope)?;
+    fn service(&self, key: &str, node: &Node, origin: Origin<'_>) -> Result<Json, Fault> {
+        let mut service = self.normalize(node, &["services", key], SERVICE, origin.scope)?;
         self.resolver(origin).service(&mut service)?;
         Ok(service)
     }
 
-    /// Interpolates and normalizes an object with these fields.
-    fn normalize(&self, node: &Node, fields: &[Field], scope: &Scope) -> Result<Json, Fault> {
-        let node = self.interpolate(node, scope)?;
+    /// Interpolates and normalizes an object with these fields, which is below `keys` in its file.
+    fn normalize(
+        &self,
+        node: &Node,
+        keys: &[&str],
+        fields: &[Field],
+        scope: &Scope,
+    ) -> Result<Json, Fault> {
+        let node = self.interpolate(node, keys, scope)?;
         Normalizer(&self.reader.budget).object(&node, fields)
     }
 
     /// Returns a copy of a value with its variables replaced.
-    fn interpolate(&self, node: &Node, scope: &Scope) -> Result<Node, Fault> {
+    fn interpolate(&self, node: &Node, keys: &[&str], scope: &Scope) -> Result<Node, Fault> {
         self.reader.budget.charge(node.size())?;
         let mut node = node.clone();
         if !self.interpolates {
             return Ok(node);
         }
 
-        let lookup = |name: &str| scope.get(name);
-        let mut interpolator = Interpolator::new(&lookup, &self.reader.budget);
-        interpolator.tree(&mut node)?;
+        let reader = self.reader;
+        let visit = |keys: &[&str], written: &str, references: References| {
+            for name in &references.unset {
+                reader.warn(format!(
+                    "the variable {name} is not set, so it is replaced by an empty string; set it, \
+                     or write $$ for a plain $"
+                ));
+            }
+            reader
+                .missing
+                .note_use(&reader.budget, keys, written, references)
+        };
 
-        for name in interpolator.unset {
-            self.reader.warn(format!(
-                "the variable {name} is not set, so it is replaced by an empty string; set it, \
-                 or write $$ for a plain $"
-            ));
-        }
+        let lookup = |name: &str| scope.get(name);
+        Interpolator::new(&lookup, &reader.budget).tree(&mut node, &mut keys.to_vec(), &visit)?;
         Ok(node)
     }
 

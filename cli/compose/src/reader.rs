@@ -9,6 +9,7 @@ use shoal_protocol::text::encoding;
 
 use crate::budget::{Budget, VALUE_BYTES};
 use crate::error::Fault;
+use crate::missing::Missing;
 use crate::yaml::{self, Document};
 
 /// Upper bound on the size of a file in bytes.
@@ -36,6 +37,7 @@ pub(crate) struct ComposeFile {
 /// The state that all steps of a load share.
 pub(crate) struct Reader<'a> {
     pub(crate) budget: Budget,
+    pub(crate) missing: Missing,
     read_file: ReadFile<'a>,
     contents: RefCell<BTreeMap<String, io::Result<Rc<[u8]>>>>,
     parsed: RefCell<BTreeMap<String, Rc<ComposeFile>>>,
@@ -46,6 +48,7 @@ impl<'a> Reader<'a> {
     pub(crate) fn new(read_file: ReadFile<'a>) -> Self {
         Self {
             budget: Budget::default(),
+            missing: Missing::default(),
             read_file,
             contents: RefCell::default(),
             parsed: RefCell::default(),

@@ -5,9 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::Deserialize;
 use shoal_protocol::docker_api::FileBody;
 use shoal_protocol::object::network::NetworkRequest;
-use shoal_protocol::spec::{Maybe, ServiceSpec};
+use shoal_protocol::spec::ServiceSpec;
 
 use crate::legacy::Legacy;
+use crate::missing::MissingVariable;
 
 /// The label of everything that belongs to a stack. Source: docker/cli, `convert.LabelNamespace`.
 pub const NAMESPACE_LABEL: &str = shoal_protocol::spec::LABEL_STACK;
@@ -61,6 +62,8 @@ pub struct StackService {
     pub needs: Vec<String>,
     /// True if another service waits for this one to complete.
     pub is_one_shot: bool,
+    /// True if the file does not say whether it keeps running or is a one-off step.
+    pub has_implied_restart: bool,
     /// True for `network_mode: host`, which lets services reach each other on Compose's single host.
     pub has_host_network: bool,
     /// The update settings that the file sets explicitly.
@@ -69,6 +72,8 @@ pub struct StackService {
     pub build: Option<Build>,
     /// The bind mounts of the spec.
     pub binds: Vec<Bind>,
+    /// The variables that are not set, with the settings that they may affect.
+    pub missing_variables: Vec<MissingVariable>,
     /// How `docker stack` interprets the service.
     pub legacy: Legacy,
 }
@@ -78,13 +83,6 @@ impl StackService {
     /// Compose interprets differently.
     pub fn reinterpreted(&self, running: &ServiceSpec) -> Vec<String> {
         self.legacy.changes(running, &self.spec)
-    }
-
-    /// Keeps Swarm's default where a running service has it and the file sets nothing, so that no task is replaced.
-    pub fn keep_defaults_of(&mut self, running: &ServiceSpec) {
-        if self.legacy.has_implied_restart && running.task_template.restart_policy.is_absent() {
-            self.spec.task_template.restart_policy = Maybe::default();
-        }
     }
 }
 

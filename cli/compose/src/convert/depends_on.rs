@@ -20,8 +20,12 @@ pub(super) fn sorted(services: &Services) -> Result<Vec<&str>, Fault> {
     })
 }
 
-/// Returns the conditions that a service waits for. The short syntax has none, and only orders services.
-pub(super) fn conditions(context: &Context<'_>, key: &str, service: &Service) -> Vec<Dependency> {
+/// Returns the conditions that a service waits for. The short syntax has none, and only orders services. Fails if a
+/// required dependency is not deployed, as Compose does.
+pub(super) fn conditions(
+    context: &Context<'_>,
+    service: &Service,
+) -> Result<Vec<Dependency>, Fault> {
     let mut conditions = Vec::new();
     for (other, settings) in service.depends_on.entries() {
         let is_required = settings.is_none_or(|settings| settings.required != Some(false));
@@ -36,18 +40,16 @@ pub(super) fn conditions(context: &Context<'_>, key: &str, service: &Service) ->
             continue;
         }
 
-        let problem = match context.project.inactive.get(other) {
-            Some(_) if !is_required => continue,
-            Some(_) => "whose profile is not active; add --profile, or 'required: false'",
-            None => {
-                "which is not a service of this stack, so nothing waits for it; correct the name, or remove it from depends_on"
-            }
-        };
-        context
-            .reader
-            .warn(format!("{key} depends on {other}, {problem}"));
+        if is_required {
+            let reason = if context.project.inactive.contains_key(other) {
+                format!("{other} is in no active profile; add --profile, or 'required: false'")
+            } else {
+                format!("{other} is not a service of this stack; correct the name, or remove it")
+            };
+            return Err(Fault::new(reason).within("depends_on"));
+        }
     }
-    conditions
+    Ok(conditions)
 }
 
 /// Returns the names of the services that a service depends on in any way.

@@ -1,16 +1,19 @@
 //! Converts a service of a Compose file into its spec. Source: docker/cli, `convert/service.go`.
 
+use shoal_protocol::Kind;
 use shoal_protocol::spec::{
     EndpointSpec, FailureAction, Global, GlobalJob, LogDriver, Maybe, Mode, Placement, Preference,
     Replicated, ReplicatedJob, RestartCondition, RestartPolicy, SPEC_BYTES_MAX, ServiceSpec,
     Spread, TaskTemplate, UpdateConfig,
 };
 
+use super::secrets::Section;
 use super::{
     Context, build, container, depends_on, differences, labels, mounts, networks, ports, resources,
 };
 use crate::error::Fault;
 use crate::legacy::{Effect, Legacy};
+use crate::missing::{MissingVariable, Setting};
 use crate::model::{self, Service};
 use crate::stack::{ExplicitSettings, IMAGE_LABEL, StackService};
 
@@ -33,20 +36,70 @@ pub(super) fn convert(
         )));
     }
 
+    let is_one_shot = context.one_shots.contains(key);
+    let has_restart = !service.restart.is_empty() || service.deploy().restart_policy.is_some();
     Ok(StackService {
+        has_implied_restart: !has_restart && !is_one_shot && !spec.mode.is_job(),
         key: key.to_owned(),
         spec: spec
             .checked()
             .map_err(|error| Fault::new(error.to_string()))?,
-        after: depends_on::conditions(context, key, service),
+        after: depends_on::conditions(context, service)?,
         needs: depends_on::needs(context, service),
-        is_one_shot: context.one_shots.contains(key),
+        is_one_shot,
         has_host_network: networks::node_network(service) == Some("host"),
         explicit: explicit_settings(service),
         build: build::convert(context, service).map_err(|fault| fault.within("build"))?,
         binds: mounts::binds(service),
+        missing_variables: missing_variables(context, key, service)?,
         legacy,
     })
+}
+
+/// Returns the missing variables that may affect a service, with the names that secrets and configs have in the cluster.
+fn missing_variables(
+    context: &Context<'_>,
+    key: &str,
+    service: &Service,
+) -> Result<Vec<MissingVariable>, Fault> {
+    let reader = context.reader;
+    let written_as = service.step_of.as_deref().unwrap_or(key);
+    let mut found = reader.missing.of_service(&reader.budget, written_as)?;
+
+    let bare = service
+        .environment
+        .iter()
+        .filter(|(_, value)| value.is_none());
+    found.extend(bare.map(|(name, _)| MissingVariable {
+        setting: Setting::Environment(Some(name.clone())),
+        name: name.clone(),
+    }));
+
+    for (kind, objects, references) in [
+        (Kind::Secret, &context.project.secrets, &service.secrets),
+        (Kind::Config, &context.project.configs, &service.configs),
+    ] {
+        for source in references.iter().map(|reference| &reference.source) {
+            let object = objects.get(source);
+            let variable = object.and_then(|object| object.environment.as_ref());
+            found.extend(reader.missing.behind(variable).map(|name| MissingVariable {
+                setting: Setting::File(kind, source.clone()),
+                name,
+            }));
+        }
+    }
+
+    for missing in &mut found {
+        if let Setting::File(kind, key) = &mut missing.setting {
+            let section = if *kind == Kind::Secret {
+                Section::Secrets
+            } else {
+                Section::Configs
+            };
+            *key = context.file_name(section, key);
+        }
+    }
+    Ok(found)
 }
 
 fn explicit_settings(service: &Service) -> ExplicitSettings {
@@ -169,12 +222,7 @@ fn restart_policy(
             legacy.ignored.push(("restart: no", Effect::RestartPolicy));
             (RestartCondition::None, 0)
         }
-        "" if !may_be_one_off(service) => return Ok(Maybe::default()),
-        // As in Compose, a command that has succeeded does not run again. A task that fails is still replaced.
-        "" => {
-            legacy.has_implied_restart = true;
-            (RestartCondition::OnFailure, 0)
-        }
+        "" => return Ok(Maybe::default()),
         "always" | "unless-stopped" if attempts > 0 => {
             return Err(invalid_restart(format!(
                 "only on-failure accepts a number of attempts, not {word}"
@@ -198,17 +246,6 @@ fn restart_policy(
 
 fn invalid_restart(reason: String) -> Fault {
     Fault::new(reason).within("restart")
-}
-
-/// Reports whether a service has its own command and no sign of being a server. A server must restart even after exit
-/// code 0, which is how it exits when something outside the cluster stops it.
-fn may_be_one_off(service: &Service) -> bool {
-    let has_command = service.command.is_some() || service.entrypoint.is_some();
-    let is_server = service.deploy.is_some()
-        || service.healthcheck.is_some()
-        || !service.expose.is_empty()
-        || !service.ports.is_empty();
-    has_command && !is_server
 }
 
 fn update_config(config: &model::UpdateConfig) -> UpdateConfig {

@@ -129,11 +129,7 @@ fn keys_of_compose_reach_the_spec_without_a_warning() {
             json!("any"),
         ),
         ("restart: no", "/RestartPolicy/Condition", json!("none")),
-        (
-            "command: a",
-            "/RestartPolicy/Condition",
-            json!("on-failure"),
-        ),
+        ("command: a", "/RestartPolicy", Json::Null),
         ("command: a\nports: [80]", "/RestartPolicy", Json::Null),
     ] {
         let case = Case::of(&[&web(keys)]);
@@ -407,11 +403,6 @@ fn values_that_docker_stack_reads_differently_are_named() {
         );
         assert!(new.reinterpreted(&new.spec).is_empty(), "{keys}");
     }
-    let mut running = service(&web("command: a")).spec;
-    running.task_template.restart_policy = Default::default();
-    let mut new = service(&web("command: a"));
-    new.keep_defaults_of(&running);
-    assert_eq!(new.spec, running);
 }
 
 #[test]

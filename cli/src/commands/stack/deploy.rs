@@ -334,6 +334,7 @@ async fn draft_plan(
         .map_err(|error| CliError::Failed(error.to_string()))?;
     binds.remarks.extend(volume_remarks);
     unchanged_files::find(client, &stack, cluster).await?;
+    cluster.read_image_users(client, &stack).await;
 
     let merges = std::mem::take(&mut binds.merges);
     let mut plan = deployment::plan(stack, binds, &renames, options, cluster)?;

@@ -23,7 +23,9 @@ mod guard;
 pub(super) mod handover;
 #[cfg(test)]
 mod handover_tests;
+mod implied_restart;
 mod migrations;
+mod missing_variables;
 mod release;
 pub(super) mod review;
 pub(super) mod rollback;

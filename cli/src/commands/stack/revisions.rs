@@ -145,7 +145,7 @@ fn adapt(record: &mut Record, cluster: &Cluster, stack: &str) {
             record.services.push(Previous {
                 name: name.clone(),
                 spec: None,
-                runs_once: service.spec.stays_complete(),
+                runs_once: service.spec.stays_complete() && !service.spec.has_implied_restart(),
             });
             continue;
         };

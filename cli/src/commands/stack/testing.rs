@@ -80,11 +80,15 @@ impl Fixture {
 
     /// Reads a Compose file as the project's.
     pub(super) fn load(&self, file: &str) -> Stack {
+        self.try_load(file).unwrap()
+    }
+
+    pub(super) fn try_load(&self, file: &str) -> Result<Stack, String> {
         self.write("compose.yml", file);
         Flags::parse_from(["", "-c", &self.path("compose.yml")])
             .files
             .load_stack(Some("s"))
-            .unwrap()
+            .map_err(|error| error.to_string())
     }
 
     /// Plans a deployment.

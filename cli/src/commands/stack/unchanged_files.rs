@@ -16,8 +16,7 @@ use super::plan::versions::{self, Versions};
 use crate::client::{Client, escape};
 use crate::error::CliError;
 
-/// Finds the stored versions of secrets and configs that have the data of the stack's files. Also reads the users
-/// of images, on which the owners of these files depend.
+/// Finds the stored versions of secrets and configs that have the data of the stack's files.
 pub(super) async fn find(
     client: &Client,
     stack: &Stack,
@@ -31,7 +30,6 @@ pub(super) async fn find(
         .map(|config| &*config.config_name)
         .chain(stack.configs.iter().map(|config| &*config.name));
     cluster.read_configs(client, names.collect()).await?;
-    cluster.read_image_users(client, stack).await;
 
     let versions = Versions::new(cluster);
     let mut unchanged = Vec::new();

@@ -12,9 +12,9 @@ use super::Executor;
 use super::driver::OUTAGE_MAX;
 use super::objects::NewIds;
 use crate::commands::route::deployed::Baseline;
-use crate::commands::stack::build::is_on_a_node;
 use crate::commands::stack::plan::{Action, RecordChange, ServiceStep, handover, versions};
 use crate::error::CliError;
+use crate::registry::is_on_a_node;
 
 impl Executor<'_> {
     /// Returns the plan of the release, as the client would drive it. `ids` are those of the files that it has created.

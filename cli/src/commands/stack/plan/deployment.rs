@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use shoal_compose::{Stack, StackService};
 use shoal_protocol::docker_api::{Network, Service};
-use shoal_protocol::labels::table::{IMPLIED_PARALLELISM, MIGRATION};
+use shoal_protocol::labels::table::{IMPLIED_PARALLELISM, IMPLIED_RESTART, MIGRATION};
 use shoal_protocol::object::network::NetworkRequest;
 use shoal_protocol::spec::ServiceSpec;
 use shoal_protocol::spec::node_loss::{ON_NODE_LOSS, WAIT};
@@ -16,7 +16,7 @@ use super::diff::Change;
 use super::error::PlanError;
 use super::{
     Action, Plan, RecordChange, Removal, ServiceStep, checks, diff, exposed_secrets, guard,
-    handover, migrations, release, versions, volumes,
+    handover, implied_restart, migrations, missing_variables, release, versions, volumes,
 };
 use crate::commands::stack::binds::Translation;
 use crate::commands::stack::cluster::Cluster;
@@ -65,7 +65,7 @@ pub(crate) fn plan(
     plan.warnings.extend(binds.remarks.warnings);
     plan.warnings.extend(discovery::sentinel_warning(&stack));
     plan.warnings
-        .extend(exposed_secrets::warnings(&stack, cluster));
+        .extend(exposed_secrets::check(&stack, cluster)?);
 
     plan_networks(&stack, cluster, &mut plan);
     let chosen = versions::choose(&stack, cluster, &mut plan);
@@ -84,14 +84,17 @@ pub(crate) fn plan(
         check_spec(&service.spec, cluster, &mut plan)?;
 
         migrations::label(&mut service, cluster);
+        implied_restart::apply(&mut service, cluster);
         let has_opted_in = service.spec.is_guarded();
         if guard::apply(&mut service, &sites, cluster, &mut plan) {
             inherited.push(service.spec.name.clone());
         }
+        let missing = std::mem::take(&mut service.missing_variables);
         let step = ServiceStep {
             on_failure: release::on_failure(&service, has_opted_in),
             ..service_step(service, cluster)
         };
+        missing_variables::check(&step, &missing, &chosen, cluster)?;
         changed.extend(plan_service(step, renames, options, cluster, &mut plan));
     }
     migrations::rerun(&mut plan, cluster);
@@ -168,11 +171,13 @@ fn plan_service(
 
 /// Keeps the labels that later versions of shoal add from being the only reason to update a service.
 fn postpone_new_labels(step: &mut ServiceStep) {
-    let is_new = |path: &str| {
-        [IMPLIED_PARALLELISM.name, MIGRATION.name]
-            .iter()
-            .any(|label| path.ends_with(label))
-    };
+    let mut labels = vec![IMPLIED_PARALLELISM.name, MIGRATION.name];
+    // A worker whose own policy leaves it down after an exit with 0 needs this label at once.
+    if !step.spec.stays_complete() {
+        labels.push(IMPLIED_RESTART.name);
+    }
+
+    let is_new = |path: &str| labels.iter().any(|label| path.ends_with(label));
     step.changes.retain(|change| !matches!(change, Change::Field { path, old, .. } if is_new(path) && old.is_null()));
     if step.action == Action::Update && step.changes.is_empty() {
         step.action = Action::Keep;
@@ -304,11 +309,8 @@ fn has_settings(network: &Network, wanted: &NetworkRequest) -> bool {
 }
 
 /// Returns the step that creates a service, updates it, or keeps it if it does not differ from the running one.
-fn service_step(mut service: StackService, cluster: &Cluster) -> ServiceStep {
+fn service_step(service: StackService, cluster: &Cluster) -> ServiceStep {
     let running = cluster.services.get(&service.spec.name);
-    if let Some(running) = running {
-        service.keep_defaults_of(&running.spec);
-    }
     let StackService {
         mut spec,
         after,

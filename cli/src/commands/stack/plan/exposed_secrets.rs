@@ -1,33 +1,30 @@
-//! Warns if the value of a secret that sets a variable is also in the spec as plain text, where any reader finds it.
+//! Refuses a spec that has the value of a secret for a variable as plain text too, where any reader would find it.
 
 use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use shoal_compose::Stack;
-use shoal_protocol::spec::{ServiceSpec, secret_variables};
+use shoal_protocol::spec::{ServiceSpec, SpecError, secret_variables};
 
+use super::error::PlanError;
 use crate::commands::stack::cluster::Cluster;
 
 /// Shorter values occur in other variables by chance.
 const VALUE_BYTES_MIN: usize = 6;
 
-pub(super) fn warnings(stack: &Stack, cluster: &Cluster) -> Vec<String> {
+/// Fails if a spec of the stack has the value of a secret. Returns a warning for each value that is deployed as plain
+/// text so far, since the deployment can only improve on that.
+pub(super) fn check(stack: &Stack, cluster: &Cluster) -> Result<Vec<String>, PlanError> {
     let mut warnings = Vec::new();
     for (secret, value) in values(stack) {
         for service in &stack.services {
             let name = &service.spec.name;
-            if let Some(variable) = variable_with(&service.spec, &value) {
-                warnings.push(format!(
-                    "service {name}: variable {variable} contains the value of secret {secret}, so readers of the spec see it; \
-                     make that variable a secret too"
-                ));
-            } else if is_in_command(&service.spec, &value) {
-                warnings.push(format!(
-                    "service {name}: its command or health check contains the value of secret {secret}, so readers of the spec \
-                     see it; let a shell in the container expand the variable, as in $$NAME"
-                ));
-            } else if let Some(variable) = cluster
+            if let Some(reason) = exposure(&service.spec, secret, &value) {
+                return Err(PlanError::service(name, SpecError::Invalid(reason)));
+            }
+
+            if let Some(variable) = cluster
                 .spec(name)
                 .and_then(|old| variable_with(old, &value))
             {
@@ -38,7 +35,24 @@ pub(super) fn warnings(stack: &Stack, cluster: &Cluster) -> Vec<String> {
             }
         }
     }
-    warnings
+    Ok(warnings)
+}
+
+/// Says where a spec has the `value` of a secret, and what to do about it.
+fn exposure(spec: &ServiceSpec, secret: &str, value: &str) -> Option<String> {
+    if let Some(variable) = variable_with(spec, value) {
+        return Some(format!(
+            "variable {variable} contains the value of secret {secret}, so readers of the spec would see it; make that \
+             variable a secret too, or change the value"
+        ));
+    }
+
+    is_in_command(spec, value).then(|| {
+        format!(
+            "its command or health check contains the value of secret {secret}, so readers of the spec would see it; let a \
+             shell in the container expand the variable, as in $$NAME"
+        )
+    })
 }
 
 /// Returns the values of the stack's secrets that set variables, by their names.
@@ -86,8 +100,8 @@ mod tests {
     use crate::commands::stack::testing::Fixture;
 
     #[test]
-    fn a_value_in_a_command_is_reported() {
-        for (key, is_reported) in [
+    fn a_value_in_a_command_is_refused() {
+        for (key, is_refused) in [
             ("command: serve --password private", true),
             ("healthcheck: {test: 'ping -a private'}", true),
             ("healthcheck: {test: 'ping -a $$KEY'}", false),
@@ -99,8 +113,8 @@ mod tests {
                  secrets: {{k: {{file: key}}}}"
             ));
 
-            let found = warnings(&stack, &project.cluster);
-            assert_eq!(found.len(), usize::from(is_reported), "{key}: {found:?}");
+            let result = check(&stack, &project.cluster);
+            assert_eq!(result.is_err(), is_refused, "{key}: {result:?}");
         }
     }
 
@@ -122,7 +136,8 @@ mod tests {
                  secrets: {{k: {{file: key}}}}"
             ));
 
-            let text = warnings(&stack, &project.cluster).concat();
+            let text = check(&stack, &project.cluster)
+                .map_or_else(|error| error.to_string(), |warnings| warnings.concat());
             assert_eq!(text.is_empty(), want.is_none(), "{before}, {now}: {text}");
             assert!(
                 text.contains(want.unwrap_or_default()) && !text.contains("private"),

@@ -303,6 +303,32 @@ fn only_another_program_or_setting_overtakes_a_deployment() {
 }
 
 #[test]
+fn a_required_dependency_has_to_be_deployed() {
+    let fixture = Fixture::upgraded();
+    for (depends_on, want) in [
+        ("[m]", Some("m is in no active profile")),
+        (
+            "{m: {condition: service_completed_successfully}}",
+            Some("m is in no active profile"),
+        ),
+        ("[typo]", Some("typo is not a service")),
+        (
+            "{m: {condition: service_completed_successfully, required: false}}",
+            None,
+        ),
+    ] {
+        let text = file(&format!(
+            "a: {{image: i, depends_on: {depends_on}}}, m: {{image: i, profiles: [tools]}}"
+        ));
+        let refusal = fixture.try_load(&text).err().unwrap_or_default();
+        assert!(
+            refusal.contains(want.unwrap_or_default()) && refusal.is_empty() == want.is_none(),
+            "{depends_on}: {refusal}"
+        );
+    }
+}
+
+#[test]
 fn the_tutorials_file_gives_each_stack_a_database_of_its_own() {
     let text = include_str!("../../../../../docs/tutorial/compose.yml");
     let volume = |name| {

@@ -1,0 +1,100 @@
+//! Leaves it to the tasks to show whether a service without `restart:` keeps running or is a one-off step.
+//!
+//! The choice is a label of the service, so that a change of it replaces no task.
+
+use shoal_compose::StackService;
+use shoal_protocol::Level;
+use shoal_protocol::labels::table::IMPLIED_RESTART;
+use shoal_protocol::spec::{RestartCondition, RestartPolicy};
+
+use super::guard::has_routes;
+use crate::commands::stack::cluster::Cluster;
+
+/// Sets the label. A service with a route or a published port needs none, as it has to keep running.
+pub(super) fn apply(service: &mut StackService, cluster: &Cluster) {
+    if !service.has_implied_restart {
+        return;
+    }
+
+    let spec = &mut service.spec;
+    let is_server = has_routes(spec) || !spec.endpoint_spec.ports.is_empty();
+    let is_supported = cluster.has_level(Level::IMPLIED_RESTARTS);
+    let on_failure = RestartPolicy {
+        condition: RestartCondition::OnFailure,
+        ..RestartPolicy::default()
+    };
+
+    // The label gives both policies the same meaning, so a running service keeps its own, and with it its tasks.
+    let running = cluster.spec(&spec.name);
+    let is_on_failure = match running.map(|running| &running.task_template.restart_policy) {
+        Some(policy) if policy.is_absent() => false,
+        Some(policy) if **policy == on_failure => true,
+        // Managers that do not know the label must not repeat a one-off step.
+        Some(_) | None => !is_supported && !is_server,
+    };
+    if is_on_failure {
+        spec.task_template.restart_policy = on_failure.into();
+    }
+
+    if is_supported && (is_on_failure || !is_server) {
+        spec.labels
+            .insert(IMPLIED_RESTART.name.to_owned(), "true".to_owned());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::commands::stack::testing::Fixture;
+
+    fn file(keys: &str) -> String {
+        format!("services: {{a: {{image: i, {keys}}}}}")
+    }
+
+    #[test]
+    fn only_a_port_a_route_or_a_policy_says_whether_a_service_keeps_running() {
+        for (keys, want) in [
+            ("", true),
+            ("command: x", true),
+            ("command: x, deploy: {labels: [a=b]}", true),
+            ("expose: [80], healthcheck: {test: x}", true),
+            ("ports: ['80:80']", false),
+            ("labels: {shoal.http.80: a.test}", false),
+            ("restart: on-failure", false),
+            ("deploy: {restart_policy: {delay: 1s}}", false),
+            ("deploy: {mode: replicated-job}", false),
+        ] {
+            let plan = Fixture::upgraded().plan(&file(keys)).unwrap();
+            assert_eq!(plan.services[0].spec.has_implied_restart(), want, "{keys}");
+        }
+    }
+
+    #[test]
+    fn neither_a_label_nor_the_upgrade_replaces_tasks() {
+        for level in [Level::STORED_RELEASES, Level::CURRENT] {
+            for keys in ["", "deploy: {labels: [a=b]}"] {
+                let mut fixture = Fixture::new();
+                fixture.cluster.level = Some(level);
+                fixture.deploy(&file("command: x"));
+                let before = fixture.cluster.spec("s_a").unwrap().clone();
+                assert!(before.may_complete(), "{level}");
+
+                fixture.cluster.level = Some(Level::CURRENT);
+                fixture.deploy(&file(&format!("command: x, {keys}")));
+                let after = fixture.cluster.spec("s_a").unwrap();
+                assert!(after.has_implied_restart(), "{level}: {keys}");
+                assert!(after.has_same_tasks(&before), "{level}: {keys}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_service_that_always_restarts_is_not_updated_for_the_label_alone() {
+        let mut fixture = Fixture::upgraded();
+        fixture.deploy(&file(""));
+        let running = fixture.cluster.services.get_mut("s_a").unwrap();
+        running.spec.labels.remove(IMPLIED_RESTART.name);
+
+        assert_eq!(fixture.deploy(&file("")), [""; 0]);
+    }
+}

@@ -156,15 +156,6 @@ pub fn check_service(spec: &ServiceSpec, before: Option<&ServiceSpec>) -> Result
     check(&of_containers, before_of_containers, Place::Container)
 }
 
-/// Returns the refusal of [`check_service`] as a warning.
-pub fn warnings(spec: &ServiceSpec, before: Option<&ServiceSpec>) -> Vec<String> {
-    Vec::from_iter(
-        check_service(spec, before)
-            .err()
-            .map(|error| error.to_string()),
-    )
-}
-
 /// Refuses a driver option or a label of a new network that is unknown or in the wrong place.
 pub fn check_network(network: &NetworkRequest) -> Result<(), SpecError> {
     check(&network.options, None, Place::Network)?;

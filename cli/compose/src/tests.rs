@@ -354,7 +354,7 @@ fn objects_have_the_names_and_labels_of_dockers_client() {
     let container = &json!(stack.services[0].spec)["TaskTemplate"]["ContainerSpec"];
     assert_eq!(
         container["Secrets"][0]["File"],
-        json!({"Name": "own", "UID": "0", "GID": "0", "Mode": 0o400})
+        json!({"Name": "own", "UID": "", "GID": "0", "Mode": 0o400})
     );
     assert_eq!(container["Secrets"][1]["SecretName"], "st_s");
     let mounts = json!([

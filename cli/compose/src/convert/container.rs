@@ -17,7 +17,6 @@ const ESCAPED_BRACES: &str = r#"{{"{{"}}"#;
 
 pub(super) fn convert(
     context: &Context<'_>,
-    _key: &str,
     service: &Service,
     image: &str,
     legacy: &mut Legacy,

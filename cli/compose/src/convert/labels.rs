@@ -5,11 +5,12 @@ use shoal_protocol::http::labels::rename_files;
 use shoal_protocol::labels::{self, Place, ValueType};
 
 use super::{Context, Section};
+use crate::error::Fault;
 use crate::model::{Labels, Service};
 
 /// Returns `deploy.labels`, plus any of shoal's service-only labels that are under `labels`. Compose has only one place
 /// for labels, so its users write them there.
-pub(super) fn convert(context: &Context<'_>, key: &str, service: &Service) -> Labels {
+pub(super) fn convert(context: &Context<'_>, service: &Service) -> Result<Labels, Fault> {
     let mut all = context.labels(&service.deploy().labels);
     for (name, value) in &service.labels {
         if !is_service_label(name) {
@@ -17,12 +18,9 @@ pub(super) fn convert(context: &Context<'_>, key: &str, service: &Service) -> La
         }
         let effective = all.entry(name.clone()).or_insert_with(|| value.clone());
         if effective != value {
-            context.warn(
-                key,
-                &format!(
-                    "{name} has a different value in deploy.labels, which takes precedence; remove it from labels"
-                ),
-            );
+            let reason =
+                format!("{name} has a different value in deploy.labels; remove one of them");
+            return Err(Fault::new(reason).within("labels"));
         }
     }
 
@@ -36,7 +34,7 @@ pub(super) fn convert(context: &Context<'_>, key: &str, service: &Service) -> La
             .contains_key(name)
             .then(|| context.file_name(section, name))
     });
-    all
+    Ok(all)
 }
 
 /// Reports whether `name` is one of shoal's labels that users set on a service.

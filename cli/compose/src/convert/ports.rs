@@ -5,17 +5,12 @@ use std::net::IpAddr;
 
 use shoal_protocol::spec::{PortConfig, PortSettings, PublishMode, PublishedPort};
 
-use super::{Context, networks};
+use super::networks;
 use crate::error::Fault;
 use crate::model::{Labels, Port, Service};
 
 /// Returns the ports of a service's spec, and adds their address labels. A label in the file takes precedence.
-pub(super) fn convert(
-    _context: &Context<'_>,
-    _key: &str,
-    service: &Service,
-    labels: &mut Labels,
-) -> Result<Vec<PortConfig>, Fault> {
+pub(super) fn convert(service: &Service, labels: &mut Labels) -> Result<Vec<PortConfig>, Fault> {
     if let Some(network) = networks::node_network(service) {
         if let Some(port) = service.ports.iter().find(|port| is_mapped(port)) {
             return Err(Fault::new(format!(

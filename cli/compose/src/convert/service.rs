@@ -145,14 +145,13 @@ fn spec(
             name: logging.driver.clone(),
             options: logging.options.clone(),
         }),
-        container_spec: container::convert(context, key, service, &image, legacy)?,
+        container_spec: container::convert(context, service, &image, legacy)?,
         ..TaskTemplate::default()
     };
 
-    let mut labels = labels::convert(context, key, service);
+    let mut labels = labels::convert(context, service)?;
     labels.insert(IMAGE_LABEL.to_owned(), image);
-    let ports = ports::convert(context, key, service, &mut labels)
-        .map_err(|fault| fault.within("ports"))?;
+    let ports = ports::convert(service, &mut labels).map_err(|fault| fault.within("ports"))?;
 
     let mode = mode(service)?;
     let mut update = deploy.update_config.clone();

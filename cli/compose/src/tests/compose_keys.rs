@@ -407,19 +407,19 @@ fn values_that_docker_stack_reads_differently_are_named() {
 
 #[test]
 fn a_label_of_shoal_works_in_either_place() {
-    for (keys, want, warning) in [
-        ("labels: [shoal.standby=1m]", json!("1m"), ""),
-        ("deploy: {labels: [shoal.standby=1m]}", json!("1m"), ""),
-        (
-            "labels: [shoal.standby=1m]\ndeploy: {labels: [shoal.standby=2m]}",
-            json!("2m"),
-            "has a different value in deploy.labels",
-        ),
+    for keys in [
+        "labels: [shoal.standby=1m]",
+        "deploy: {labels: [shoal.standby=1m]}",
     ] {
         let case = Case::of(&[&web(keys)]);
-        assert_eq!(case.spec()["Labels"]["shoal.standby"], want, "{keys}");
-        case.assert_warning(warning);
+        assert_eq!(case.spec()["Labels"]["shoal.standby"], "1m", "{keys}");
+        case.assert_warning("");
     }
+
+    let both = web("labels: [shoal.standby=1m]\ndeploy: {labels: [shoal.standby=2m]}");
+    let refusal = Case::of(&[&both]).refusal();
+    assert!(refusal.contains("has a different value"), "{refusal}");
+
     let spec = Case::of(&[&web("labels: [own=1, shoal.stdin-once=true]")]).spec();
     assert!(spec["Labels"]["own"].is_null() && spec["Labels"]["shoal.stdin-once"].is_null());
 }

@@ -149,7 +149,7 @@ pub(crate) async fn create(
     }
 
     let mut spec = api.validate_spec(spec, None).await?;
-    let label_warnings = labels::warnings(&spec, None);
+    labels::check_service(&spec, None)?;
     let requested = optional_flag(query.resolve_image.as_deref());
     let image_warning = api
         .resolve_image(id, &mut spec, None, requested, login.auth.as_ref())
@@ -179,7 +179,6 @@ pub(crate) async fn create(
     let warnings = login
         .warning
         .into_iter()
-        .chain(label_warnings)
         .chain(image_warning)
         .chain(data_warnings)
         .chain(written.warnings)
@@ -208,7 +207,6 @@ pub(crate) async fn update(
     let (_, service) = api.service(&name, false).await?;
     let kept_warning = extensions::keep_omitted(&mut spec, &service.spec, &headers, &body);
     let kept_warning = if rollback { None } else { kept_warning };
-    let label_warnings = labels::warnings(&spec, Some(&service.spec));
 
     let session = session
         .map(|Extension(session)| session)
@@ -219,6 +217,7 @@ pub(crate) async fn update(
         (previous.and_then(|json| ServiceSpec::read(json).ok()), None)
     } else {
         let mut spec = api.validate_spec(spec, Some(&service.spec)).await?;
+        labels::check_service(&spec, Some(&service.spec))?;
         let requested = optional_flag(query.resolve_image.as_deref());
         let image_warning = api
             .resolve_image(
@@ -267,7 +266,6 @@ pub(crate) async fn update(
         .warning
         .into_iter()
         .chain(kept_warning)
-        .chain(label_warnings)
         .chain(image_warning)
         .chain(data_warnings)
         .chain(written.warnings)

@@ -221,6 +221,9 @@ fn check_level(spec: &ServiceSpec, cluster: &Cluster) -> Result<(), LevelTooLow>
     if !container.device_requests.is_empty() {
         level.require(Level::CDI_DEVICES, "a GPU or another CDI device")?;
     }
+    if let Some(setting) = container.host_namespace() {
+        level.require(Level::HOST_NAMESPACES, setting)?;
+    }
 
     let needs_own_journald = spec.task_template.logs_to_journal()
         && spec.tasks_at_once() != Some(0)

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use shoal_compose::{Stack, StackService};
+use shoal_protocol::TaskState;
 use shoal_protocol::docker_api::{Network, Service};
 use shoal_protocol::labels::table::{IMPLIED_PARALLELISM, IMPLIED_RESTART, MIGRATION};
 use shoal_protocol::object::network::NetworkRequest;
@@ -10,7 +11,6 @@ use shoal_protocol::spec::ServiceSpec;
 use shoal_protocol::spec::node_loss::{ON_NODE_LOSS, WAIT};
 use shoal_protocol::spec::schedule::{self, Schedule};
 use shoal_protocol::value::UpdateState;
-use shoal_protocol::{TaskState, labels};
 
 use super::diff::Change;
 use super::error::PlanError;
@@ -126,7 +126,6 @@ fn check_spec(spec: &ServiceSpec, cluster: &Cluster, plan: &mut Plan) -> Result<
     }
 
     let warnings = &mut plan.warnings;
-    warnings.extend(labels::warnings(spec, None));
     warnings.extend(old.and_then(|old| node_loss_warning(spec, old)));
     warnings.extend(constraint_warning(spec, cluster));
     Ok(())

@@ -411,19 +411,18 @@ async fn a_node_update_needs_an_explicit_role() {
 }
 
 #[tokio::test]
-async fn a_misspelt_label_is_stored_with_a_warning_and_a_new_feature_waits_for_its_level() {
+async fn a_misspelt_label_is_refused_and_a_new_feature_waits_for_its_level() {
     let server = Server::start(FakeBackend::new());
     let body = |label: &str| {
         json!({"Name": "db", "Labels": {label: "1m"}, "TaskTemplate": {"ContainerSpec": {"Image": "a"}}})
             .to_string()
     };
-    let (status, response) = server
-        .send(Method::POST, "/services/create", body("shoal.stanby"))
+    let (status, message) = server
+        .expect_error(Method::POST, "/services/create", body("shoal.stanby"))
         .await;
-    let response = String::from_utf8_lossy(&response);
     assert!(
-        status == StatusCode::CREATED && response.contains("did you mean shoal.standby?"),
-        "{response}"
+        status == 400 && message.contains("did you mean shoal.standby?"),
+        "{message}"
     );
     let (status, message) = server
         .expect_error(Method::POST, "/services/create", body("shoal.standby"))

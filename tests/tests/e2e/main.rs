@@ -198,3 +198,26 @@ fn wait_healthy(lab: &Lab, replicas: usize, excused: &[usize]) -> Result<()> {
     })
     .map(|_| ())
 }
+
+/// Loads the image `declares`, which has a volume at `target`, on all nodes.
+fn load_image_with_volume(lab: &Lab, base: &str, target: &str) -> Result<()> {
+    let node = lab.node(1);
+    let container = format!(r#"{{"Image": "{base}", "Cmd": ["true"]}}"#);
+    for (path, body) in [
+        ("/containers/create?name=base", container.as_str()),
+        (
+            &format!("/commit?container=base&repo=declares&changes=VOLUME+{target}"),
+            "",
+        ),
+    ] {
+        let answer = shoal_tests::http::unix(&node.socket(), "POST", path, body, WAIT)?;
+        ensure!(answer.status < 300, "{path}: {answer:?}");
+    }
+
+    let archive = node.dir().join("declares.tar").display().to_string();
+    node.shoal()
+        .ok(&["image", "save", "-o", &archive, "declares:latest"])?;
+    node.shoal()
+        .ok(&["image", "load", "--all", "-i", &archive])?;
+    Ok(())
+}

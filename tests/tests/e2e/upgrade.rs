@@ -15,6 +15,7 @@ use shoal_tests::wait::{wait_for, wait_until};
 
 use crate::{CREATE, PUBLISHED, START_WAIT, WAIT, check, cluster, seeded};
 
+mod layouts;
 mod mixed;
 mod releases;
 mod stacks;

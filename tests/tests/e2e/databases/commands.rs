@@ -225,24 +225,7 @@ fn a_service_continues_with_the_volume_that_its_user_names() -> Result<()> {
 
 /// Deploys a service whose image declares `/data`, and lets its task be updated, crash, and lose its node.
 fn keep_image_volume(lab: &Lab) -> Result<()> {
-    let shoal = lab.node(1).shoal();
-    let base = format!(
-        r#"{{"Image": "{}", "Cmd": ["sleep", "999"]}}"#,
-        load_busybox(lab)?
-    );
-    for (path, body) in [
-        ("/containers/create?name=base", base.as_str()),
-        (
-            "/commit?container=base&repo=declares&changes=VOLUME+/data",
-            "",
-        ),
-    ] {
-        let answer = http::unix(&lab.node(1).socket(), "POST", path, body, WAIT)?;
-        ensure!(answer.status < 300, "{path}: {answer:?}");
-    }
-    let archive = lab.node(1).dir().join("declares.tar").display().to_string();
-    shoal.ok(&["image", "save", "-o", &archive, "declares:latest"])?;
-    shoal.ok(&["image", "load", "--all", "-i", &archive])?;
+    crate::load_image_with_volume(lab, &load_busybox(lab)?, "/data")?;
 
     let mut shop = Shop {
         lab,

@@ -43,28 +43,16 @@ fn deploy_again(lab: &Lab) -> Result<()> {
         replace(lab, node, &bin_dir()?)?;
     }
     laptop.shoal = lab.node(1).shoal();
-    for is_finished in [false, true] {
-        if is_finished {
-            wait_until("the upgrade is finished", WAIT, || {
-                Ok(laptop.shoal.run(&["upgrade", "finish"])?.code == 0)
-            })?;
-        }
-        let again = laptop.stack(&["deploy", "-q"])?;
-        ensure!(
-            again.code == 0 && again.stdout == "nothing to change\n",
-            "{again:?}"
-        );
-        for text in [
-            "the files of ./app.conf",
-            "the files of ./config",
-            "use the host's network",
-        ] {
-            ensure!(again.stderr.contains(text), "{text}: {again:?}");
-        }
-    }
+    wait_until("the upgrade is finished", WAIT, || {
+        Ok(laptop.shoal.run(&["upgrade", "finish"])?.code == 0)
+    })?;
+    laptop.fail(&[], &["'./app.conf:/app.conf:ro'"])?;
     ensure!(containers(lab) == before, "tasks were replaced");
 
-    laptop.compose(&FILE.replace(":/config'", ":/config:rw'"))?;
+    let file = FILE.replace(":/app.conf'", ":/app.conf:ro'");
+    laptop.compose(&file.replace(":/config'", ":/config:rw'"))?;
+    laptop.fail(&[], &["./data", "move your files away"])?;
+    std::fs::remove_file(laptop.path("data/a"))?;
     laptop.deploy(&[])?;
     laptop.expect(
         "web",

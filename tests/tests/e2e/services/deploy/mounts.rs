@@ -120,7 +120,7 @@ services:
     second.fail(&[], &["move your files away"])?;
     shoal.ok(&["stack", "rm", "--detach=false", "app"])?;
     second.fail(&[], &["would replace or remove table"])?;
-    fs::remove_dir_all(second.path("data"))?;
+    fs::remove_file(second.path("data/db/table"))?;
     second.deploy(&[])?;
     second.expect("reader.1", "cat /all/db/table", "orders")?;
     second.expect("reader.2", "cat /all/db/table", "orders")?;

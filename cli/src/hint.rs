@@ -62,7 +62,7 @@ pub(crate) fn instead_of(parent: &str, command: &str) -> Option<String> {
         }
         ("", "down") => "use 'shoal stack rm NAME'",
         ("" | "image", "build") => {
-            "use 'shoal stack deploy --build', or pass an image builder's archive to 'shoal image load --all'"
+            "use 'shoal stack deploy', or pass an image builder's archive to 'shoal image load --all'"
         }
         ("", "info" | "version") => {
             "use 'shoal status', or 'shoal upgrade' for the versions of all nodes"

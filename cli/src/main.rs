@@ -186,11 +186,7 @@ mod tests {
     #[test]
     fn commands_of_dockers_client_are_answered_with_what_to_type() {
         for (line, want, unwanted) in [
-            (
-                "shoal build .",
-                "use 'shoal stack deploy --build'",
-                "similar",
-            ),
+            ("shoal build .", "use 'shoal stack deploy'", "similar"),
             (
                 "shoal -H unix:///s compose up",
                 "use 'shoal stack deploy",

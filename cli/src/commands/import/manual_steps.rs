@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 
 use serde_json::Value;
+use shoal_protocol::spec::ServiceSpec;
+use shoal_protocol::spec::volume_sharing::{PER_REPLICA, VOLUMES};
 
 use super::clusters::{Existing, Source, data_mounts, list, text};
 
@@ -118,9 +120,19 @@ pub(super) fn constraints(spec: &Value) -> Option<String> {
 /// Returns the steps that move a replicated service with its data.
 pub(super) fn move_data(source: &Source, service: &Value, replicas: u64) -> String {
     let name = text(&service["Spec"]["Name"]);
+
+    // Swarm gives each node a volume of its own, and 'shoal service scale' needs to be told that.
+    let spec = ServiceSpec::read(&service["Spec"].to_string());
+    let has_volume = spec.is_ok_and(|spec| spec.common_mounts().next().is_some());
+    let label = if has_volume && replicas > 1 {
+        format!("--label-add {VOLUMES}={PER_REPLICA} ")
+    } else {
+        String::new()
+    };
+
     format!(
         "Service {name} is stateful, so it has no replicas here yet. To move it:\n  \
-         shoal service update -d --on-node-loss wait {name}    # for a database; say so in its stack file, too\n  \
+         shoal service update -d --on-node-loss wait {label}{name}    # for a database; say so in its stack file, too\n  \
          docker service scale -d {name}=0    # on a manager of the swarm\n{}",
         copy_commands(
             source,

@@ -141,6 +141,12 @@ fn a_service_with_data_never_starts_beside_the_swarms() {
         advice.ends_with(&steps.replace("@old", "@OLD_NODE")),
         "{advice}"
     );
+
+    let mut replicated = swarm();
+    replicated.services[1]["Spec"]["Mode"]["Replicated"]["Replicas"] = json!(2);
+    let plan = make(&replicated, &existing, &["shop_db".to_owned()]).unwrap();
+    let advice = plan.advice.concat();
+    assert!(advice.contains("shoal.volumes=per-replica"), "{advice}");
 }
 
 #[test]

@@ -156,7 +156,7 @@ fn operate(lab: &Lab) -> Result<()> {
             3 => "service update -d --standby 1s shop_db".to_owned(),
             4 => format!("volume create --node {other} db"),
             5 => format!("volume move --from {id} db {other}"),
-            6 => "service scale shop_db=0; volume prune -f".to_owned(),
+            6 => "service scale shop_db=0; volume prune -af".to_owned(),
             7 => format!("node update --availability drain {id}"),
             _ => String::new(),
         };

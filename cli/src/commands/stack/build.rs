@@ -11,6 +11,7 @@ use std::path::Path;
 use shoal_compose::{Build, Stack, StackService};
 use shoal_protocol::docker_api::{Node, Service};
 use shoal_protocol::image::{Reference, oci_architecture};
+use shoal_protocol::spec::image_volumes::{IMAGE_VOLUMES, KEEP};
 use shoal_protocol::spec::{Platform, ServiceSpec};
 
 pub(crate) use self::upload::Images;
@@ -52,7 +53,7 @@ pub(crate) async fn prepare(
         .iter()
         .map(|old| (&*old.spec.name, &old.spec))
         .collect();
-    let sources = choose_sources(&stack.services, &running, mode)?;
+    let sources = choose_sources(stack, &running, mode)?;
 
     let mut images = Images::default();
     // Services with the same `build` section, such as a web server and its workers, share one build.
@@ -77,9 +78,38 @@ pub(crate) async fn prepare(
         }
     }
 
-    build_all(client, builds, &mut images).await?;
+    let volumes = build_all(client, builds, &mut images).await?;
     copy_shared_images(&mut stack.services, &sources);
+
+    for spec in stack.services.iter().map(|service| &service.spec) {
+        check_volumes(spec, volumes.get(image_of(spec)).map_or(&[], Vec::as_slice))?;
+    }
     Ok(images)
+}
+
+/// Fails if a service would keep one of the `volumes` of its built image unasked. The volume may be over the project's
+/// code, and would then hide that of each later build.
+fn check_volumes(spec: &ServiceSpec, volumes: &[String]) -> Result<(), CliError> {
+    let is_single = !spec.mode.is_job() && spec.tasks_at_once().is_some_and(|tasks| tasks <= 1);
+    if !is_single || spec.labels.contains_key(IMAGE_VOLUMES) {
+        return Ok(());
+    }
+
+    let mounts = &spec.task_template.container_spec.mounts;
+    let is_mounted = |path: &str| {
+        mounts
+            .iter()
+            .any(|mount| Path::new(path).starts_with(&mount.target))
+    };
+    match volumes.iter().find(|path| !is_mounted(path)) {
+        None => Ok(()),
+        Some(path) => Err(CliError::Failed(format!(
+            "{}: its image declares a volume at {path}, which would hide the files of each later build if it were \
+             kept; add 'deploy: {{labels: {{{IMAGE_VOLUMES}: {KEEP}}}}}' if it holds data, or 'discard' if each task \
+             should start with the image's files there",
+            spec.name
+        ))),
+    }
 }
 
 /// Gives each service with [`Source::SameAs`] the image of the service that builds it.
@@ -100,14 +130,15 @@ fn copy_shared_images(services: &mut [StackService], sources: &[Source]) {
 
 /// Returns the source of each service. Fails if a service would have no image.
 fn choose_sources(
-    services: &[StackService],
+    stack: &Stack,
     running: &Running<'_>,
     mode: Mode,
 ) -> Result<Vec<Source>, CliError> {
+    let services = &stack.services;
     let mut sources = Vec::new();
     for service in services {
         let builds = service.build.as_ref().is_some_and(|build| match mode {
-            Mode::IfPresent => build.is_forced || has_sources(build),
+            Mode::IfPresent => build.is_forced || has_sources(build, &stack.directory),
             Mode::Always => true,
             Mode::Never => false,
         });
@@ -127,15 +158,15 @@ fn choose_sources(
     Ok(source::share(services, &sources))
 }
 
-/// Returns false on a machine that has the Compose file, but not the project's code. A default Dockerfile counts even
-/// if the file names another one, so that a mistyped name fails the build.
-fn has_sources(build: &Build) -> bool {
+/// Returns false on a machine that has the Compose file, but not the project's code. A context beside the file counts
+/// without a Dockerfile, and a default Dockerfile if the file names another one, so that a wrong name fails the build.
+fn has_sources(build: &Build, project: &str) -> bool {
     let context = Path::new(&build.context);
     // A context that is not an absolute path is a URL, which needs no local files.
     if !context.is_absolute() {
         return true;
     }
-    if build.dockerfile_inline.is_some() {
+    if build.dockerfile_inline.is_some() || !Path::new(project).starts_with(context) {
         return context.exists();
     }
 
@@ -145,13 +176,15 @@ fn has_sources(build: &Build) -> bool {
         .any(|name| context.join(name).exists())
 }
 
+/// Returns the directories that each built image declares with `VOLUME`, by its name.
 async fn build_all(
     client: &Client,
     builds: Vec<(&Build, Vec<&mut ServiceSpec>)>,
     images: &mut Images,
-) -> Result<(), CliError> {
+) -> Result<BTreeMap<String, Vec<String>>, CliError> {
+    let mut volumes = BTreeMap::new();
     if builds.is_empty() {
-        return Ok(());
+        return Ok(volumes);
     }
 
     let builder = Builder::find().await?;
@@ -169,11 +202,12 @@ async fn build_all(
             let name = built_name(spec, &image.id)?;
             let platforms = placement_platforms(&nodes, &image.architecture);
             set_image(spec, &name, platforms);
+            volumes.insert(name.clone(), image.volumes.clone());
             names.insert(name);
         }
         images.add(client, image, names).await?;
     }
-    Ok(())
+    Ok(volumes)
 }
 
 async fn build_image(
@@ -324,7 +358,28 @@ mod tests {
                 dockerfile: named.map(str::to_owned),
                 ..Build::default()
             };
-            assert_eq!(has_sources(&build), want, "{file}, {named:?}");
+            assert_eq!(
+                has_sources(&build, &build.context),
+                want,
+                "{file}, {named:?}"
+            );
+            assert!(has_sources(&build, "/another/project"), "{file}, {named:?}");
+        }
+    }
+
+    #[test]
+    fn a_volume_of_a_built_image_is_kept_only_on_request() {
+        for (keys, is_refused) in [
+            ("", true),
+            ("volumes: ['/srv/x:/app/data']", true),
+            ("volumes: ['/srv/x:/app']", false),
+            ("labels: [shoal.image-volumes=keep]", false),
+            ("scale: 2", false),
+        ] {
+            let file = format!("services: {{a: {{build: ., {keys}}}}}");
+            let stack = crate::commands::stack::testing::Fixture::new().load(&file);
+            let result = check_volumes(&stack.services[0].spec, &["/app".to_owned()]);
+            assert_eq!(result.is_err(), is_refused, "{keys}");
         }
     }
 

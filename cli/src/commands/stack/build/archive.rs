@@ -12,6 +12,7 @@ use std::path::{Component, Path, PathBuf};
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use sha2::{Digest, Sha256};
@@ -30,6 +31,8 @@ pub(super) struct SavedImage {
     pub(super) architecture: String,
     /// The digests of the uncompressed layers, lowest first.
     pub(super) diff_ids: Vec<String>,
+    /// The directories that it declares with `VOLUME`.
+    pub(super) volumes: Vec<String>,
     file: File,
     config: Vec<u8>,
     layers: Vec<Layer>,
@@ -76,6 +79,13 @@ struct Manifest {
 struct Config {
     architecture: String,
     rootfs: RootFs,
+    config: Option<Settings>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Settings {
+    volumes: Option<BTreeMap<String, IgnoredAny>>,
 }
 
 #[derive(Deserialize)]
@@ -93,7 +103,9 @@ impl SavedImage {
         let Config {
             architecture,
             rootfs,
+            config: settings,
         } = serde_json::from_slice(&config)?;
+        let volumes = settings.and_then(|settings| settings.volumes);
 
         let layers = manifest
             .layers
@@ -104,6 +116,7 @@ impl SavedImage {
 
         Ok(Self {
             id: hex::encode(Sha256::digest(&config)),
+            volumes: volumes.unwrap_or_default().into_keys().collect(),
             architecture,
             diff_ids: rootfs.diff_ids,
             file,

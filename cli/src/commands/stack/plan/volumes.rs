@@ -2,12 +2,16 @@
 
 use std::collections::BTreeSet;
 
+use shoal_protocol::docker_api::KnownVolume;
+use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::ServiceSpec;
-use shoal_protocol::spec::image_volumes::{DATA_OF, Owner, keeper};
+use shoal_protocol::spec::image_volumes::{DATA_OF, Owner, are_kept, keeper};
+use shoal_protocol::spec::mount::clean_path;
 
 use super::Plan;
 use super::error::PlanError;
 use crate::commands::stack::cluster::Cluster;
+use crate::commands::stack::renames;
 
 /// Returns the volumes of a service that its file declares as external: only they lack the label of the stack.
 pub(in crate::commands::stack) fn external(spec: &ServiceSpec) -> impl Iterator<Item = &str> {
@@ -66,7 +70,10 @@ pub(super) fn warn(plan: &mut Plan, cluster: &Cluster) {
             }
         }
 
-        left_behind.extend(former_image_volumes(spec, cluster));
+        left_behind.extend(match cluster.spec(name) {
+            Some(running) => dropped_image_volumes(spec, running, plan, cluster),
+            None => former_volumes(spec, plan, cluster),
+        });
 
         let had_standby = cluster.spec(name).and_then(ServiceSpec::standby).is_some();
         if had_standby && spec.standby().is_none() {
@@ -82,31 +89,82 @@ pub(super) fn warn(plan: &mut Plan, cluster: &Cluster) {
     }
 }
 
-/// Describes a new service that does not get the volumes that a removed one of its name has kept for its image.
-fn former_image_volumes(spec: &ServiceSpec, cluster: &Cluster) -> Option<String> {
+/// Describes a new service that does not get the data of a removed one of its name.
+fn former_volumes(spec: &ServiceSpec, plan: &Plan, cluster: &Cluster) -> Option<String> {
     let name = &spec.name;
-    if cluster.spec(name).is_some() || spec.labels.contains_key(DATA_OF) {
+    if spec.labels.contains_key(DATA_OF) {
         return None;
     }
 
+    let is_known = |volume: &str| {
+        cluster
+            .known_volumes
+            .iter()
+            .any(|known| known.name == volume)
+    };
+    let starts_empty = spec.written_volumes().any(|volume| !is_known(volume));
+    let left = unmounted(plan, cluster, |volume| {
+        is_image_volume_of(name, &volume.name) || starts_empty && volume.services.contains(name)
+    })?;
+    Some(format!(
+        "{name} starts without the data of its removed predecessor, which stays in volume {left}; to use it, mount that \
+         as an external volume"
+    ))
+}
+
+/// Describes a service whose present image has left data behind, so that a second deployment does not accept that.
+fn dropped_image_volumes(
+    spec: &ServiceSpec,
+    running: &ServiceSpec,
+    plan: &Plan,
+    cluster: &Cluster,
+) -> Option<String> {
+    let container = &spec.task_template.container_spec;
+    let is_same_image = container.image == running.task_template.container_spec.image;
+    if !is_same_image || !are_kept(&spec.labels, SlotName::Replica(1)) {
+        return None;
+    }
+
+    // A path that has got a mount was the subject of an earlier question.
+    let owner = renames::owner(spec, cluster);
+    let targets = container
+        .mounts
+        .iter()
+        .map(|mount| clean_path(&mount.target));
+    let replaced: Vec<String> = targets.map(|target| owner.volume(&target)).collect();
+    let left = unmounted(plan, cluster, |volume| {
+        owner.has(&volume.name) && !replaced.contains(&volume.name)
+    })?;
+    Some(format!(
+        "{} runs without the data in volume {left}, which its image does not declare; return to the earlier image, \
+         mount that volume as an external one, or remove it with 'shoal volume rm'",
+        spec.name
+    ))
+}
+
+/// Lists the volumes with data that meet a condition, and that no service mounts or is about to.
+fn unmounted(
+    plan: &Plan,
+    cluster: &Cluster,
+    condition: impl Fn(&KnownVolume) -> bool,
+) -> Option<String> {
+    let planned = plan
+        .services
+        .iter()
+        .flat_map(|step| step.spec.common_mounts());
+    let planned: BTreeSet<&String> = planned.map(|mount| &mount.source).collect();
+
     let mut left = Vec::new();
-    for volume in &cluster.known_volumes {
-        if volume.mounted_by.is_empty()
-            && !volume.is_unwritten
-            && is_image_volume_of(name, &volume.name)
-        {
+    for volume in cluster
+        .known_volumes
+        .iter()
+        .filter(|volume| !volume.is_unwritten)
+    {
+        if volume.mounted_by.is_empty() && !planned.contains(&volume.name) && condition(volume) {
             left.push(format!("{} on {}", volume.name, volume.hostname));
         }
     }
-
-    if left.is_empty() {
-        return None;
-    }
-    Some(format!(
-        "{name} starts without the data of its removed predecessor, which stays in volume {}; to use it, mount that as \
-         an external volume",
-        left.join(", ")
-    ))
+    (!left.is_empty()).then(|| left.join(", "))
 }
 
 /// Returns true if a volume was made for the image of a service with this name, whatever its identifier was.
@@ -129,6 +187,7 @@ mod tests {
     use shoal_protocol::Level;
     use shoal_protocol::docker_api::{KnownVolume, NodeVolumes};
 
+    use crate::commands::stack::renames;
     use crate::commands::stack::testing::Fixture;
 
     fn file(volume: &str) -> String {
@@ -179,6 +238,44 @@ mod tests {
 
         fixture.deploy(file);
         assert!(fixture.plan(file).unwrap().warnings.is_empty());
+    }
+
+    #[test]
+    fn a_service_that_is_deployed_again_with_a_new_volume_is_a_question() {
+        for (volume, is_asked) in [("old", false), ("new", true)] {
+            let mut fixture = Fixture::upgraded();
+            lose_node(&mut fixture, "s_old");
+
+            let file = format!(
+                "services: {{db: {{image: i, volumes: ['{volume}:/d']}}}}\nvolumes: {{{volume}: }}"
+            );
+            let changes = fixture.plan(&file).unwrap().question.changes;
+            assert_eq!(
+                changes.concat().contains("stays in volume s_old"),
+                is_asked,
+                "{changes:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn data_that_an_image_has_left_behind_stays_a_question() {
+        for (keys, is_asked) in [
+            ("image: i", true),
+            ("image: earlier", false),
+            ("image: i, volumes: [/data]", false),
+            ("image: i, labels: [shoal.image-volumes=discard]", false),
+        ] {
+            let mut fixture = Fixture::upgraded();
+            fixture.deploy("services: {db: {image: i}}");
+            let owner = renames::owner(fixture.cluster.spec("s_db").unwrap(), &fixture.cluster);
+            lose_node(&mut fixture, &owner.volume("/data"));
+
+            let plan = fixture
+                .plan(&format!("services: {{db: {{{keys}}}}}"))
+                .unwrap();
+            assert_eq!(!plan.question.changes.is_empty(), is_asked, "{keys}");
+        }
     }
 
     #[test]

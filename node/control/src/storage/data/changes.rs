@@ -38,7 +38,7 @@ pub fn compare(store: &Store, before: Service<'_>, after: Service<'_>) -> Vec<St
         .collect()
 }
 
-/// Returns each unnamed volume of a single replica that would be empty in its next task.
+/// Returns each unnamed volume of a service's first replica that would be empty in its next task.
 pub fn discarded_image_volumes(store: &Store, (id, after): Service<'_>) -> Vec<StorageChange> {
     let (Some(before), Some(mounted)) = (store.service_spec(id), unnamed_volumes(store, id)) else {
         return Vec::new();
@@ -49,7 +49,7 @@ pub fn discarded_image_volumes(store: &Store, (id, after): Service<'_>) -> Vec<S
         .get(IMAGE_VOLUMES)
         .is_some_and(|value| value != KEEP);
     let has_chosen = before.labels.contains_key(IMAGE_VOLUMES) || is_discarded;
-    if before.tasks_at_once() != Some(1) || before.mode.is_job() {
+    if before.tasks_at_once() == Some(0) || before.mode.is_job() {
         return Vec::new();
     }
     if after.as_shown().has_same_tasks(&before.as_shown()) {
@@ -69,7 +69,7 @@ pub fn discarded_image_volumes(store: &Store, (id, after): Service<'_>) -> Vec<S
                 service: after.name.clone(),
                 message: format!(
                     "{}: {target} is a volume that ends with its task, so this update starts it empty; copy its \
-                     files out first if they matter, or set the label {IMAGE_VOLUMES}=discard",
+                     files into a named volume if they matter, or set the label {IMAGE_VOLUMES}=discard",
                     after.name
                 ),
                 copy: None,

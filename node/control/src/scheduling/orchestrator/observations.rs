@@ -39,6 +39,8 @@ pub struct Observations {
     pub(super) passed: BTreeMap<TaskId, Time>,
     /// Time at which each task that should run was first seen to have ended.
     pub(super) ended: BTreeMap<TaskId, Time>,
+    /// Time from which each staged task has waited for the last writes of its predecessor.
+    pub(super) last_writes: BTreeMap<TaskId, Time>,
     /// For each slot, the service index of its tasks and the times at which they were restarted, oldest first. A new
     /// version starts with all its attempts.
     restarts: BTreeMap<SlotName, (u64, Vec<Time>)>,
@@ -175,6 +177,7 @@ impl Observations {
         self.starting.retain(|task, _| tasks.contains(task));
         self.passed.retain(|task, _| tasks.contains(task));
         self.ended.retain(|task, _| tasks.contains(task));
+        self.last_writes.retain(|task, _| tasks.contains(task));
 
         self.restarts.retain(|name, _| slots.contains_key(name));
         self.rejections.retain(|name, _| slots.contains_key(name));

@@ -25,6 +25,7 @@ mod eviction;
 mod global;
 mod guard;
 mod jobs;
+mod last_writes;
 mod node_loss;
 mod observe;
 mod replicas;

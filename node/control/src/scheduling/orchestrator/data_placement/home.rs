@@ -12,7 +12,7 @@ use shoal_protocol::spec::data_class::{DataClass, Event};
 use shoal_protocol::spec::image_volumes::Owner;
 use shoal_protocol::spec::templates::volume_names;
 use shoal_protocol::spec::{ModeKind, Mount, OnNodeLoss};
-use shoal_protocol::value::{Slot, SlotTask};
+use shoal_protocol::value::{Slot, SlotTask, TaskReport};
 use shoal_protocol::{NodeId, TaskState};
 
 use super::DataPlacement;
@@ -136,7 +136,10 @@ impl DataPlacement<'_, '_> {
         };
 
         // If the last node is up and lacks them, they were moved. If it is lost, older ones elsewhere do not count.
-        let last = slot.tasks.iter().find_map(|task| task.node);
+        let last = match self.last_mounts(slot) {
+            Some((task, _)) => task.node,
+            None => slot.tasks.iter().find_map(|task| task.node),
+        };
         let is_bound_to_last = last.is_some_and(|last| {
             let node = self.cluster.nodes.get(&last);
             node.is_none_or(|node| !node.ready || has_volumes_of(node, &owner))
@@ -155,10 +158,7 @@ impl DataPlacement<'_, '_> {
         }
 
         // The same rules apply whether the last task still runs or, as during a reboot, has ended.
-        let report = slot.tasks.iter().find_map(|task| {
-            self.report(task)
-                .filter(|report| report.unnamed_volumes.is_some())
-        });
+        let report = self.last_mounts(slot).map(|(_, report)| report);
         let mut volumes = class::image_volumes(report, &owner, node);
         let class = if volumes.any(|name| node.nonempty_image_volumes.contains(name)) {
             DataClass::Local
@@ -184,6 +184,53 @@ impl DataPlacement<'_, '_> {
         }
 
         Ok(self.accepts_task(target).then_some(target))
+    }
+
+    /// Returns the last task of a slot that has run, and so has reported the volumes of its image.
+    fn last_mounts<'s>(&self, slot: &'s Slot) -> Option<(&'s SlotTask, &TaskReport)> {
+        slot.tasks.iter().find_map(|task| {
+            let report = self.report(task)?;
+            report.unnamed_volumes.is_some().then_some((task, report))
+        })
+    }
+
+    /// Returns whether a live node has data in the volumes that tie a slot only once they are written: those of its image
+    /// and of its sent files. Returns `None` if it has no such volume at rest, or if the service may start without them.
+    pub(crate) fn has_late_data(&self, name: SlotName, slot: &Slot, id: NodeId) -> Option<bool> {
+        let spec = &self.desired.spec;
+        let node = self.cluster.nodes.get(&id).filter(|node| node.ready)?;
+        let is_disposable = self.on_node_loss.timeout(DataClass::Local) == Some(Duration::ZERO);
+        if is_disposable || spec.standby().is_some() {
+            return None;
+        }
+
+        let is_at_rest = |volume: &str| node.volumes.get(volume) == Some(&None);
+        let mut written = Vec::new();
+        if let Some(owner) = self.image_owner(name) {
+            let report = self.last_mounts(slot).map(|(_, report)| report);
+            let kept =
+                class::image_volumes(report, &owner, node).filter(|volume| is_at_rest(volume));
+            written.extend(kept.map(|volume| node.nonempty_image_volumes.contains(volume)));
+        }
+        for mount in spec
+            .common_mounts()
+            .filter(|mount| mount.archive().is_some())
+        {
+            if node.unwritten_volumes.contains(&mount.source) {
+                written.push(false);
+            } else if is_at_rest(&mount.source) {
+                written.push(true);
+            }
+        }
+        written.into_iter().max()
+    }
+
+    /// Returns whether the task at `position` could be placed on its node now.
+    pub(crate) fn allows_node(&self, name: SlotName, slot: &Slot, position: usize) -> bool {
+        let mut earlier = slot.clone();
+        let task = earlier.tasks.remove(position);
+        self.replica_node(name, &earlier)
+            .is_ok_and(|node| node.is_none() || node == task.node)
     }
 
     /// Returns the last node of a slot if that has its writable sent files, and accepts the next task. They tie the

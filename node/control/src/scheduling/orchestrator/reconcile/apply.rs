@@ -6,6 +6,7 @@ use shoal_protocol::spec::{GenericResources, ModeKind};
 use shoal_protocol::value::{Slot, SlotTask};
 
 use super::Reconciler;
+use super::last_writes::LastWrites;
 use crate::scheduling::orchestrator::fate::{Fate, Reason, Stage};
 use crate::scheduling::orchestrator::invariants::PREDECESSORS_MAX;
 use crate::scheduling::orchestrator::slot::{
@@ -151,10 +152,17 @@ impl Reconciler<'_, '_> {
         }
         let may_start = is_staged(task) && !self.has_other_live_task(slot, position);
         slot.tasks[position].note = self.node_wait_note(task).unwrap_or_default();
+        if !may_start {
+            return;
+        }
 
-        if may_start {
-            slot.tasks[position].desired = TaskState::Running;
-            self.needs_another_round = true;
+        match self.last_writes(name, slot, position) {
+            LastWrites::None => {
+                slot.tasks[position].desired = TaskState::Running;
+                self.needs_another_round = true;
+            }
+            LastWrites::Unknown => {}
+            LastWrites::LeftBehind => self.withdraw(slot, position, Reason::Cancelled),
         }
     }
 

@@ -3,7 +3,7 @@
 use super::*;
 
 /// Returns a world whose task runs on node 2. `labels` continue the JSON object of the service's labels.
-fn with_image_volume(has_files: bool, labels: &str) -> World {
+pub(super) fn with_image_volume(has_files: bool, labels: &str) -> World {
     let labels = format!(r#""Labels":{{"shoal.image-volumes":"keep"{labels}}},"Name""#);
     let mut world = World::new(2, &spec(1, "a", "").replace(r#""Name""#, &labels));
     world.waits_for_data = true;

@@ -21,7 +21,7 @@ fn with_sent_files(replicas: u32, is_written: bool) -> World {
 }
 
 fn with_mount(replicas: u32, image: &str) -> String {
-    let mounts = r#""Mounts":[{"Type":"volume","Source":"conf","Target":"/conf"}],"Image""#;
+    let mounts = r#""Mounts":[{"Type":"volume","Source":"conf","Target":"/conf","VolumeOptions":{"Labels":{"shoal.stack.files":"a"}}}],"Image""#;
     node_loss::with_label(replicas, image, "shoal.volumes", "shared").replace(r#""Image""#, mounts)
 }
 
@@ -41,6 +41,33 @@ fn sent_files_tie_tasks_to_their_node_only_once_they_are_written() {
             let want = if is_written { 1 } else { 2 };
             assert_eq!(nodes, [want].into(), "{replicas} {is_written} {is_lost}");
         }
+    }
+}
+
+#[test]
+fn a_successor_does_not_start_without_what_a_drained_task_wrote_while_it_stopped() {
+    for is_of_image in [false, true] {
+        let (mut world, old) = if is_of_image {
+            (super::image_volumes::with_image_volume(false, ""), 2)
+        } else {
+            (with_sent_files(1, false), 1)
+        };
+        world.set_availability(old, Availability::Drain);
+        world.settle();
+
+        if is_of_image {
+            world.keep_image_volume(old, true);
+        } else {
+            let node = world.cluster.nodes.get_mut(&NodeId(old)).unwrap();
+            node.unwritten_volumes.clear();
+            node.volumes.insert("conf".to_owned(), None);
+        }
+        world.settle_and_wait(5);
+        assert_eq!(world.told_to_run.len(), 1, "{is_of_image}");
+
+        world.set_availability(old, Availability::Active);
+        world.settle_and_wait(5);
+        assert_eq!(world.nodes_used(), [old], "{is_of_image}");
     }
 }
 

@@ -120,7 +120,7 @@ pub(super) async fn copy(client: &Client, copy: &DataCopy, quiet: bool) -> Resul
 pub(super) fn unannounced(plan: &Plan, before: &Cluster, after: &[KnownVolume]) -> Vec<String> {
     let announced = [plan.warnings.clone(), plan.describe(false)].concat();
     let mut warnings = Vec::new();
-    for volume in after {
+    for volume in after.iter().filter(|volume| keeper(&volume.name).is_some()) {
         let place = describe(volume);
         if is_named_in(&announced, volume) {
             continue;
@@ -145,7 +145,7 @@ pub(super) fn unannounced(plan: &Plan, before: &Cluster, after: &[KnownVolume]) 
             (Some(_), _) if !volume.left_by.is_empty() && !volume.is_unwritten => warnings.push(format!(
                 "{service} no longer mounts {place}, where its earlier data stays"
             )),
-            (None, Some(old_volume)) if keeper(&volume.name).is_some() => warnings.push(format!(
+            (None, Some(old_volume)) => warnings.push(format!(
                 "{service}: its image declares a new directory for data, which has started empty in {place}; if the \
                  program now looks there, its earlier data is still in volume {}",
                 old_volume.name

@@ -28,7 +28,7 @@ pub(crate) const SOURCE_LABEL: &str = shoal_protocol::labels::table::SOURCE.name
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum MountError {
     #[error(
-        "the stack has files from it, but {path} does not exist; restore it, or {}",
+        "the stack has files from it, but {path} does not exist or has none; restore them, or {}",
         .by_name.as_ref().map_or_else(|| "remove the mount".to_owned(), NamedMount::to_string)
     )]
     Removed {
@@ -314,7 +314,9 @@ impl Chooser<'_> {
         let content = source.content();
         let was_sent = self.sent.contains(&source.key);
         // Otherwise the files that services now have would silently be replaced by an empty mount.
-        if was_sent && content == Content::Missing {
+        if was_sent
+            && (content == Content::Missing || content == Content::Empty && !source.is_writable())
+        {
             let volume = self.existing_volume(source)?;
             return Err(MountError::Removed {
                 path: source.path.clone(),
@@ -450,7 +452,7 @@ impl Chooser<'_> {
     /// Returns the volume that an earlier deployment created for a source or for a directory above it.
     fn existing_volume(&self, source: &Source) -> Result<Option<Volume>, MountError> {
         let content = source.content();
-        if is_read_only_files(source) {
+        if is_read_only_files(source) && !self.reads_written_volume(source) {
             return Ok(None);
         }
 
@@ -490,6 +492,16 @@ impl Chooser<'_> {
             // Files are merged only into a whole volume, so a path within another one gets its own.
             Content::Files => Ok(is_own.then_some(volume)),
         }
+    }
+
+    /// Returns true if a deployed service reads a source from a volume to which another one has written.
+    fn reads_written_volume(&self, source: &Source) -> bool {
+        let mut deployed = self.predecessors[&*source.path].iter();
+        deployed.any(|mount| {
+            let mut known = self.cluster.known_volumes.iter();
+            mount.read_only
+                && known.any(|volume| volume.name == mount.source && !volume.is_unwritten)
+        })
     }
 
     /// Returns true if a deployed service mounts a volume without sent files.

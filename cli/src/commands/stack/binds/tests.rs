@@ -377,6 +377,35 @@ fn a_directory_that_was_deployed_without_files_gets_them_only_with_rw() {
 }
 
 #[test]
+fn a_checkout_without_the_files_of_a_read_only_mount_does_not_empty_it() {
+    let file = file(&["./certs:/certs:ro"]);
+    let mut fixture = Fixture::upgraded();
+    fixture.write("certs/key", "text");
+    fixture.deploy(&file);
+
+    std::fs::remove_file(fixture.path("certs/key")).unwrap();
+    let refusal = fixture.plan(&file).unwrap_err();
+    assert!(refusal.contains("the stack has files from it"), "{refusal}");
+}
+
+#[test]
+fn a_reader_keeps_what_was_written_when_the_writer_leaves() {
+    for (is_unwritten, want) in [(false, "merged"), (true, "tmpfs secrets")] {
+        let mut fixture = Fixture::upgraded();
+        fixture.write("site/index", "text");
+        fixture.deploy(&file(&["./site:/site:ro", "./site:/site"]));
+        fixture.cluster.known_volumes.push(KnownVolume {
+            name: object_name("s", "./site") + "-rw",
+            is_unwritten,
+            ..KnownVolume::default()
+        });
+
+        fixture.deploy(&file(&["./site:/site:ro"]));
+        assert_eq!(storage(&fixture), want);
+    }
+}
+
+#[test]
 fn a_mount_of_the_engines_files_names_what_to_use_without_it() {
     for (mount, want) in [
         (

@@ -37,10 +37,7 @@ impl Source<'_> {
             for (name, destination) in &status.volumes {
                 // Skip a volume that is moving away, as it is briefly on two nodes.
                 let is_moving_away = destination.is_some_and(|to| to != id);
-                if !is_moving_away
-                    && !status.is_unwritten(name)
-                    && let Some(nodes) = copies.get_mut(name.as_str())
-                {
+                if !is_moving_away && let Some(nodes) = copies.get_mut(name.as_str()) {
                     nodes.insert(id, BTreeSet::new());
                 }
             }
@@ -66,6 +63,14 @@ impl Source<'_> {
                 }
             }
         }
+
+        // A volume to which nothing was written matters only if a service uses it in place of one with data.
+        copies.retain(|name, nodes| {
+            nodes.retain(|node, users| {
+                !users.is_empty() || !data::is_unwritten(self.store, *node, name)
+            });
+            nodes.len() > 1
+        });
         copies
     }
 

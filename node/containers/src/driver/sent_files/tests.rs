@@ -211,6 +211,9 @@ fn an_edit_conflicts_only_with_a_write_to_the_same_file() {
         ("a=1", "mkdir b; touch b/c", "a=1 b=2", "b"),
         ("a=1 d/ d/b=1", "touch d/c", "a=1", ""),
         ("a=1", "printf own >a; rm .shoal-sent", "a=1", "a"),
+        ("db=\x001", "true", "db=\x002", ""),
+        ("db=\x001", "printf own >db-wal", "db=\x002", "db"),
+        ("d/ d/db=\x001", "printf own >c", "d/ d/db=\x002", ""),
         ("a=1 b=1", "true", "", ""),
         ("a=1 b=1", "printf own >c", "", "a b"),
     ] {

@@ -2,7 +2,7 @@
 //!
 //! Only names and content count. Many images change owners and modes at each start, and would do so on any node.
 
-use std::io;
+use std::io::{self, Read};
 use std::path::Path;
 
 use super::directory::Directory;
@@ -13,6 +13,9 @@ const COMPARED_ENTRIES_MAX: usize = 256;
 const COMPARED_BYTES_MAX: u64 = 1 << 20;
 /// Upper bound on its record, which has less than this for each entry unless the paths are very long.
 const COMPARED_RECORD_BYTES_MAX: i64 = 512 * COMPARED_ENTRIES_MAX as i64;
+
+/// The start of a file in which a zero byte shows that it is no text. Source: git, `FIRST_FEW_BYTES`.
+const TEXT_PROBE_BYTES: u64 = 8000;
 
 /// Upper bound on the result of [`conflicts`]. Further paths are left out.
 const CONFLICTS_MAX: usize = 5;
@@ -45,7 +48,8 @@ pub fn conflicts(archive: &[u8], path: &Path) -> io::Result<Vec<String>> {
         }
 
         let is_lost = loses_all_files && before.is_some_and(is_file);
-        if is_lost || is_written(&root, path, before, after)? {
+        let is_in_use = before.is_some_and(is_file) && may_have_journal(&root, path, &old)?;
+        if is_lost || is_in_use || is_written(&root, path, before, after)? {
             conflicts.push(path.clone());
         }
         if conflicts.len() == CONFLICTS_MAX {
@@ -78,6 +82,32 @@ fn is_written(
             Ok(!merge::is_expendable(&parent, name, &status, sent)?)
         }
     }
+}
+
+/// Reports whether a file is binary, and tasks have added files beside it. A database keeps its latest writes in a
+/// journal there, so its own file is unchanged, and would be corrupt if only that were replaced.
+fn may_have_journal(root: &Directory, path: &str, sent: &Listing) -> io::Result<bool> {
+    let Some((parent, name)) = merge::find_parent(root, path)? else {
+        return Ok(false);
+    };
+    let mut start = Vec::new();
+    if let Some(file) = parent.file(name)? {
+        file.take(TEXT_PROBE_BYTES).read_to_end(&mut start)?;
+    }
+    if !start.contains(&0) {
+        return Ok(false);
+    }
+
+    let directory = Path::new(path).parent();
+    let known = sent
+        .keys()
+        .map(String::as_str)
+        .filter(|other| *other != ROOT)
+        .chain([RECORD]);
+    let beside = known
+        .filter(|other| Path::new(other).parent() == directory)
+        .count();
+    Ok(parent.count(beside + 1)? > beside)
 }
 
 fn has_only_sent_files(path: &Path) -> io::Result<bool> {

@@ -94,8 +94,8 @@ fn unshared_image_volumes(store: &Store, (id, after): Service<'_>) -> Option<Str
         return None;
     }
     Some(format!(
-        "{}: only the first of its {replicas} replicas would have the data in volume {}; set the label \
-         {VOLUMES}={PER_REPLICA} if the others may start without it, or {IMAGE_VOLUMES}=discard if it is no data",
+        "{}: only the first of its {replicas} replicas would have the data in volume {}; migrate it to a \
+         named volume first, or set the label {VOLUMES}={PER_REPLICA} if each task of the others may start empty, or {IMAGE_VOLUMES}=discard if it is no data",
         after.name,
         Vec::from_iter(volumes.into_keys()).join(", ")
     ))

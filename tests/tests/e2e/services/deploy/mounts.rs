@@ -110,7 +110,7 @@ services:
 
     let second = Laptop::new(lab, &image)?;
     second.compose(&file)?;
-    second.fail(&[], &["does not exist; restore it, or mount"])?;
+    second.fail(&[], &["has none; restore them, or mount"])?;
     second.write("uploads/a", "first ")?;
     second.write("app.sqlite", "")?;
     let planned = second.deploy(&["--dry-run"])?;

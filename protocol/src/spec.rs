@@ -7,6 +7,7 @@
 //! `TaskSpec`, `NodeSpec`.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -376,6 +377,9 @@ pub struct RestartPolicy {
 
 /// Default delay in nanoseconds between a task's end and its successor's start. Source: Docker, `--restart-delay`.
 pub const RESTART_DELAY_NANOS_DEFAULT: u64 = 5_000_000_000;
+
+/// Time after which a running task counts as one that is meant to keep running, if its service does not say.
+pub const ONE_OFF_STEP_MAX: Duration = Duration::from_secs(30);
 
 /// The outcomes after which a task is restarted.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]

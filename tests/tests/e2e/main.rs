@@ -203,10 +203,14 @@ fn wait_healthy(lab: &Lab, replicas: usize, excused: &[usize]) -> Result<()> {
 fn load_image_with_volume(lab: &Lab, base: &str, target: &str) -> Result<()> {
     let node = lab.node(1);
     let container = format!(r#"{{"Image": "{base}", "Cmd": ["true"]}}"#);
+    let name = format!("base{}", target.replace('/', "-"));
     for (path, body) in [
-        ("/containers/create?name=base", container.as_str()),
         (
-            &format!("/commit?container=base&repo=declares&changes=VOLUME+{target}"),
+            &format!("/containers/create?name={name}"),
+            container.as_str(),
+        ),
+        (
+            &format!("/commit?container={name}&repo=declares&changes=VOLUME+{target}"),
             "",
         ),
     ] {

@@ -232,11 +232,21 @@ enum Made {
     Driven(Outcome, Result<(), CliError>),
 }
 
-/// Fails if services have left data behind without the plan announcing it.
+/// Fails if services have left data behind without the plan announcing it, or if the cluster cannot say that.
 async fn check_volumes(client: &Client, plan: &Plan, before: &Cluster) -> Result<(), CliError> {
-    let volumes = volume::replace::known(client).await.unwrap_or_default();
+    let mut names = plan.services.iter().map(|step| &step.spec.name);
+    let had_volumes = names.any(|name| before.volumes_mounted_by(name).next().is_some());
+    if !plan.is_reviewed || !had_volumes {
+        return Ok(());
+    }
+
+    let volumes = volume::replace::known(client).await.map_err(|error| {
+        CliError::Failed(format!(
+            "the new version runs, but the check that it has kept its data failed: {error}; deploy again to check"
+        ))
+    })?;
     let unannounced = migrate_data::unannounced(plan, before, &volumes);
-    if !plan.is_reviewed || unannounced.is_empty() {
+    if unannounced.is_empty() {
         return Ok(());
     }
 

@@ -250,17 +250,16 @@ impl Cluster {
             .filter(move |service| belongs(&service.spec.labels, stack))
     }
 
-    /// Returns the states of a service's tasks that have terminated and have no successor.
-    pub(super) fn final_states(&self, service: &Service) -> Vec<TaskState> {
+    /// Returns the tasks of a service that have terminated and have no successor.
+    pub(super) fn final_tasks(&self, service: &Service) -> impl Iterator<Item = &Task> {
         // A task that has outlived its successor counts as the newest of its slot.
         let mut tasks = Vec::from_iter(self.tasks.get(&service.id).into_iter().flatten());
         tasks.sort_by_key(|task| (task.desired_state <= TaskState::Running, &task.created_at));
         let newest = BTreeMap::from_iter(tasks.into_iter().map(|task| (slot_name(task), task)));
 
-        let ended = newest.into_values().filter(|task| {
+        newest.into_values().filter(|task| {
             task.desired_state == TaskState::Shutdown && task.status.state.is_terminal()
-        });
-        ended.map(|task| task.status.state).collect()
+        })
     }
 
     /// Returns true if a service of the stack runs, with no update in progress and no crash.

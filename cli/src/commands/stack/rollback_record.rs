@@ -55,8 +55,10 @@ pub(super) fn before_removal(service: &Service, cluster: &Cluster) -> Previous {
         spec.labels.insert(DATA_OF.to_owned(), owner.to_string());
     }
 
-    let terminates =
-        service.spec.mode.is_job() || cluster.final_states(service).contains(&TaskState::Complete);
+    let terminates = service.spec.mode.is_job()
+        || cluster
+            .final_tasks(service)
+            .any(|task| task.status.state == TaskState::Complete);
     Previous {
         name,
         spec: Some(spec),

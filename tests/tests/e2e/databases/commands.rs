@@ -223,6 +223,48 @@ fn a_service_continues_with_the_volume_that_its_user_names() -> Result<()> {
     check(&cluster, run(&cluster))
 }
 
+#[test]
+#[ignore = "needs root"]
+fn a_new_image_that_moves_its_volume_fails_the_deployment_and_can_be_rolled_back() -> Result<()> {
+    let cluster = one_manager(2)?;
+    let run = |lab: &Lab| {
+        let base = load_busybox(lab)?;
+        crate::load_image_with_volume(lab, &base, "/data")?;
+        let mut shop = Shop {
+            lab,
+            image: "declares".to_owned(),
+            rows: String::new(),
+        };
+        shop.deploy_with("shop", "", "{}")?.success()?;
+        shop.write()?;
+        wait_until_the_volume_is_known(lab)?;
+
+        crate::load_image_with_volume(lab, &base, "/other")?;
+        let file = lab.node(1).dir().join("compose.yml");
+        // A pipeline that tries again gets no success either.
+        for _ in 0..2 {
+            let output = shop.run(&format!("stack deploy -q -c {} shop", file.display()))?;
+            ensure!(
+                output.code == 1 && output.stderr.contains("data"),
+                "{output:?}"
+            );
+        }
+
+        shop.ok("stack rollback -q shop")?;
+        shop.write()
+    };
+    check(&cluster, run(&cluster))
+}
+
+/// The volume of an image gets a record once its node has reported a file in it.
+fn wait_until_the_volume_is_known(lab: &Lab) -> Result<()> {
+    wait_until("the cluster remembers the volume", WAIT, || {
+        let known = http::unix(&lab.node(1).socket(), "GET", "/shoal/data", "", WAIT)?;
+        Ok(String::from_utf8(known.body)?.contains(r#""Services":["shop_db"]"#))
+    })?;
+    Ok(())
+}
+
 /// Deploys a service whose image declares `/data`, and lets its task be updated, crash, and lose its node.
 fn keep_image_volume(lab: &Lab) -> Result<()> {
     crate::load_image_with_volume(lab, &load_busybox(lab)?, "/data")?;
@@ -251,11 +293,7 @@ fn keep_image_volume(lab: &Lab) -> Result<()> {
     }
     shop.write()?;
 
-    // The volume gets a record once its node has reported a file in it.
-    wait_until("the cluster remembers the volume", WAIT, || {
-        let known = http::unix(&lab.node(1).socket(), "GET", "/shoal/data", "", WAIT)?;
-        Ok(String::from_utf8(known.body)?.contains(r#""Services":["shop_db"]"#))
-    })?;
+    wait_until_the_volume_is_known(lab)?;
     let drain = shop.run(&format!("node update --availability drain n{}", home.index))?;
     ensure!(
         drain.stderr.contains("shop_db.1 keeps running"),

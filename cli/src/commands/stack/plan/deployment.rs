@@ -84,7 +84,7 @@ pub(crate) fn plan(
         check_spec(&service.spec, cluster, &mut plan)?;
 
         migrations::label(&mut service, cluster);
-        implied_restart::apply(&mut service, cluster);
+        implied_restart::apply(&mut service, cluster)?;
         let has_opted_in = service.spec.is_guarded();
         if guard::apply(&mut service, &sites, cluster, &mut plan) {
             inherited.push(service.spec.name.clone());
@@ -366,7 +366,8 @@ fn plan_rerun(step: &mut ServiceStep, running: &Service, cluster: &Cluster) {
     }
 
     // A migration has to complete, so any other end, such as being orphaned, counts as a failure.
-    let has_failed = cluster.final_states(running).into_iter().any(|state| {
+    let has_failed = cluster.final_tasks(running).any(|task| {
+        let state = task.status.state;
         state == TaskState::Failed || step.is_one_shot && state != TaskState::Complete
     });
     // A migration keeps its task on a lost node, so that only a deployment starts it again.

@@ -77,6 +77,11 @@ pub(crate) enum ServiceError {
          that ID to the {kind}'s entry, which is 'uid: \"0\"' for root, or remove its 'mode:'"
     )]
     UnknownOwner { kind: &'static str, target: String },
+    #[error(
+        "it has exited with 0 after {seconds} s, which may be the end of a one-off step or of a worker; add \
+         'restart: on-failure' to leave it stopped, or 'restart: always' to start it again after each exit"
+    )]
+    UnclearExit { seconds: u64 },
     #[error("no service can join the ingress network")]
     JoinsIngress,
     #[error(

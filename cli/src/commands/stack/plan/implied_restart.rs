@@ -2,18 +2,22 @@
 //!
 //! The choice is a label of the service, so that a change of it replaces no task.
 
-use shoal_compose::StackService;
-use shoal_protocol::Level;
-use shoal_protocol::labels::table::IMPLIED_RESTART;
-use shoal_protocol::spec::{RestartCondition, RestartPolicy};
+use std::time::Duration;
 
+use shoal_compose::StackService;
+use shoal_protocol::docker_api::Task;
+use shoal_protocol::labels::table::IMPLIED_RESTART;
+use shoal_protocol::spec::{ONE_OFF_STEP_MAX, RestartCondition, RestartPolicy};
+use shoal_protocol::{Level, TaskState, WallTime};
+
+use super::error::{PlanError, ServiceError};
 use super::guard::has_routes;
 use crate::commands::stack::cluster::Cluster;
 
 /// Sets the label. A service with a route or a published port needs none, as it has to keep running.
-pub(super) fn apply(service: &mut StackService, cluster: &Cluster) {
+pub(super) fn apply(service: &mut StackService, cluster: &Cluster) -> Result<(), PlanError> {
     if !service.has_implied_restart {
-        return;
+        return Ok(());
     }
 
     let spec = &mut service.spec;
@@ -37,13 +41,46 @@ pub(super) fn apply(service: &mut StackService, cluster: &Cluster) {
     }
 
     if is_supported && (is_on_failure || !is_server) {
+        check_final_exits(&spec.name, cluster)?;
         spec.labels
             .insert(IMPLIED_RESTART.name.to_owned(), "true".to_owned());
     }
+    Ok(())
+}
+
+/// Fails if a service that is about to get the label has completed after a long run. The label would repeat such a run.
+fn check_final_exits(name: &str, cluster: &Cluster) -> Result<(), PlanError> {
+    let running = cluster.services.get(name);
+    let Some(running) = running.filter(|running| !running.spec.has_implied_restart()) else {
+        return Ok(());
+    };
+
+    let completed = cluster
+        .final_tasks(running)
+        .filter(|task| task.status.state == TaskState::Complete);
+    match completed.filter_map(lifetime).max() {
+        Some(longest) if longest >= ONE_OFF_STEP_MAX => {
+            let seconds = longest.as_secs();
+            Err(PlanError::service(
+                name,
+                ServiceError::UnclearExit { seconds },
+            ))
+        }
+        Some(_) | None => Ok(()),
+    }
+}
+
+/// Returns the time from the creation of a task to its last report.
+fn lifetime(task: &Task) -> Option<Duration> {
+    let created = WallTime::parse(&task.created_at)?;
+    Some(WallTime::parse(&task.status.timestamp)?.since(created))
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+    use shoal_protocol::json::read_value;
+
     use super::*;
     use crate::commands::stack::testing::Fixture;
 
@@ -85,6 +122,48 @@ mod tests {
                 assert!(after.has_implied_restart(), "{level}: {keys}");
                 assert!(after.has_same_tasks(&before), "{level}: {keys}");
             }
+        }
+    }
+
+    #[test]
+    fn a_service_that_has_completed_after_a_long_run_has_to_say_what_it_is() {
+        for (deployed, state, end, keys, is_refused) in [
+            ("restart: on-failure", "complete", "00:45", "", true),
+            ("restart: on-failure", "complete", "00:05", "", false),
+            ("restart: on-failure", "failed", "00:45", "", false),
+            (
+                "restart: on-failure",
+                "complete",
+                "00:45",
+                "restart: on-failure",
+                false,
+            ),
+            (
+                "restart: on-failure",
+                "complete",
+                "00:45",
+                "restart: always",
+                false,
+            ),
+            // The cluster has judged this task, whose lifetime includes the pull of its image.
+            ("", "complete", "00:45", "", false),
+        ] {
+            let mut fixture = Fixture::upgraded();
+            fixture.deploy(&file(deployed));
+            let task = json!({
+                "CreatedAt": "2027-01-01T00:00:00Z",
+                "DesiredState": "shutdown",
+                "Status": {"State": state, "Timestamp": format!("2027-01-01T00:{end}Z")},
+            });
+            let tasks = vec![read_value(task).unwrap()];
+            fixture.cluster.tasks.insert("s_a".to_owned(), tasks);
+
+            let refusal = fixture.plan(&file(keys)).err().unwrap_or_default();
+            assert_eq!(
+                refusal.contains("after 45 s"),
+                is_refused,
+                "{deployed}, {state}, {end}, {keys}: {refusal}"
+            );
         }
     }
 

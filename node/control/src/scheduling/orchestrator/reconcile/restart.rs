@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use shoal_protocol::record::SlotName;
+use shoal_protocol::spec::ONE_OFF_STEP_MAX;
 use shoal_protocol::value::{Restarts, Slot, SlotTask};
 use shoal_protocol::{TaskState, WallTime};
 
@@ -19,9 +20,6 @@ use crate::status::findings::one_line;
 /// [`REJECTED_DELAY_MAX`].
 const REJECTED_DELAY: Duration = Duration::from_millis(250);
 const REJECTED_DELAY_MAX: Duration = Duration::from_secs(30);
-
-/// Time after which a running task counts as one that is meant to keep running, if its service does not say.
-const ONE_OFF_STEP_MAX: Duration = Duration::from_secs(30);
 
 impl Reconciler<'_, '_> {
     /// Stores that a service with an implied restart is no one-off step, once one of its tasks has shown that. It stays

@@ -94,15 +94,16 @@ pub(super) fn update_service(
     let current = store
         .service(id)
         .ok_or_else(|| missing_object(&Key::Service(id), "service", id, store))?;
+    // This comes first: a rollback that has lost the race against the cluster's own is out of date, and not impossible.
+    if current.index != version {
+        return Err(WriteError::OutOfSequence);
+    }
+
     let json = if rollback {
         &with_current_access(rollback_target(id, current)?, store.service_spec(id))?
     } else {
         json
     };
-    if current.index != version {
-        return Err(WriteError::OutOfSequence);
-    }
-
     let spec = read_service_spec(json)?;
     if let Some(before) = store.service_spec(id) {
         check_immutable_fields(before, &spec)?;

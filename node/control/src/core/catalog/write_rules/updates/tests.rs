@@ -1,6 +1,6 @@
 use shoal_protocol::record::SlotName;
 use shoal_protocol::value::{Progress, Slot, SlotTask, Value};
-use shoal_protocol::write::{CredentialsChange, Write};
+use shoal_protocol::write::{CredentialsChange, Write, WriteError};
 use shoal_protocol::{Key, NodeId, Stamp, TaskState, WallTime};
 
 use super::*;
@@ -205,23 +205,23 @@ fn a_rollback_restores_the_last_good_version() {
             "{name}: scaled meanwhile"
         );
         if again.is_none() {
-            let write = Write::UpdateService {
-                id: WEB,
-                version: service.index,
-                spec: String::new(),
-                rollback: true,
-                credentials: CredentialsChange::Keep,
-            };
-            let refused = plan_write(
-                &write,
-                &store,
-                |_| false,
-                WriteVersion {
+            let roll_back = |version| {
+                let write = Write::UpdateService {
+                    id: WEB,
+                    version,
+                    spec: String::new(),
+                    rollback: true,
+                    credentials: CredentialsChange::Keep,
+                };
+                let at = WriteVersion {
                     index: 9,
                     wall: WallTime(7),
-                },
-            )
-            .unwrap_err();
+                };
+                plan_write(&write, &store, |_| false, at).unwrap_err()
+            };
+            assert_eq!(roll_back(2), WriteError::OutOfSequence, "{name}");
+
+            let refused = roll_back(service.index);
             let want = "does not have a previous spec: its last update was rolled back already";
             assert!(refused.to_string().contains(want), "{name}: {refused}");
         }

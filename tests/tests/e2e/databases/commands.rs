@@ -250,6 +250,11 @@ fn a_new_image_that_moves_its_volume_fails_the_deployment_and_can_be_rolled_back
             );
         }
 
+        // The first rollback belongs to the refused deployment, which has changed nothing.
+        ensure!(
+            shop.ok("stack rollback -q shop")?
+                .contains("run this again")
+        );
         shop.ok("stack rollback -q shop")?;
         shop.write()
     };

@@ -461,18 +461,12 @@ fn history_follows_the_cluster_and_a_rollback_can_name_a_commit() -> Result<()> 
         project.expect_version(1)?;
 
         project.git(&format!("checkout -q {}", commits[0]))?;
-        let again = project.shoal(DEPLOY)?;
-        ensure!(
-            again.stderr.contains("shop_migrate is not run"),
-            "{again:?}"
-        );
-        ensure!(again.success()? == "nothing to change\n");
-        ensure!(
-            project
-                .shoal("stack logs migrate")?
-                .success()?
-                .ends_with("| 4\n")
-        );
+        // A rollback runs no migration, but a deployment runs the one that its file names.
+        let last_migration = || project.shoal("stack logs migrate")?.success();
+        ensure!(last_migration()?.ends_with("| 4\n"));
+        project.shoal(DEPLOY)?.success()?;
+        ensure!(last_migration()?.ends_with("| 1\n"));
+        ensure!(project.shoal(DEPLOY)?.success()? == "nothing to change\n");
 
         ensure!(
             project

@@ -1,23 +1,20 @@
 //! The content of records: one type for each kind of key.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr};
 
 use serde::{Deserialize, Serialize};
 
 use crate::codec::{self, CodecError};
 use crate::credentials::tls::{TLS_TAG, TlsRecord};
-use crate::id::{NodeId, ObjectId, ServiceId, TaskId};
+use crate::id::NodeId;
 use crate::level::Level;
 use crate::network::address::{Demand, Shares};
-use crate::object::{Object, Sealed};
+use crate::object::Object;
 use crate::peer::catalog::RequestNumber;
 use crate::peer::lease::{LeaseId, VoterSet};
 use crate::peer::lineage::Lineage;
-use crate::record::{Key, PROVISIONAL_TAG, Record, SlotName};
-use crate::spec::{GenericResources, PortConfig};
+use crate::record::{Key, PROVISIONAL_TAG, Record};
 use crate::stack::{RELEASE_PLAN_TAG, STACK_TAG, StackRecord};
-use crate::task::TaskState;
 use crate::time::WallTime;
 use crate::volume::{VOLUME_TAG, VolumeRecord};
 use crate::write::outcome::Written;
@@ -28,6 +25,9 @@ mod node_status;
 mod provisional;
 mod rebalance;
 mod runs;
+mod service;
+mod slot;
+mod task_report;
 mod template_ref;
 
 pub use alerts::Alerts;
@@ -42,6 +42,9 @@ pub use provisional::{
 };
 pub use rebalance::{Rebalance, RebalanceState, TaskMove};
 pub use runs::{Rewind, Run, RunFailure, Runs};
+pub use service::{Progress, ServiceObject, UpdateState};
+pub use slot::{Restarts, Slot, SlotTask};
+pub use task_report::{Startup, TaskReport, UnnamedVolumes};
 pub use template_ref::TemplateRef;
 
 /// The schema version that this version writes for every kind of body.
@@ -301,87 +304,6 @@ pub struct NodeObject {
     pub spec: String,
 }
 
-/// A service: the spec that its user wrote, and the data that belongs to it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ServiceObject {
-    /// Index of the last write to the service, which an update must pass in `?version=`.
-    pub index: u64,
-    /// Time of creation.
-    pub created: WallTime,
-    /// Time of the last write.
-    pub updated: WallTime,
-    /// JSON of [`crate::spec::ServiceSpec`], as the user sent it.
-    pub spec: String,
-    /// The spec that a rollback restores: the one before the last write. While an update is unfinished, it has the task
-    /// template from before that update. `None` if the service was never changed, was rolled back from a failed
-    /// version, or has no earlier version that ran.
-    pub previous_spec: Option<String>,
-    /// True if the last update is a rollback, for which the rollback policy applies.
-    pub rolled_back: bool,
-    /// Published ports, including the numbers that the cluster chose.
-    pub ports: Vec<PortConfig>,
-    /// Encrypted login at the image's registry, a [`crate::credentials::registry_auth::RegistryAuth`] as JSON; `None` if none is
-    /// needed.
-    pub credentials: Option<Sealed>,
-    /// Encrypted login for the previous spec.
-    pub previous_credentials: Option<Sealed>,
-    /// Index of the write that started the current update, if later writes did not change the tasks; `None` if the last
-    /// write started it.
-    pub update: Option<u64>,
-    /// The runs of a scheduled job; `None` for other services.
-    pub runs: Option<Runs>,
-    /// The last rebalancing since the spec was written.
-    pub rebalance: Option<Rebalance>,
-    /// The addresses for the last run of a job that follows the ingress nodes. Empty below [`Level::INGRESS_NODES`].
-    pub ingress_nodes: Vec<IpAddr>,
-    /// True if the last update skips its checks and its watch. False below [`Level::RELEASES`].
-    pub skips_checks: bool,
-    /// Set while a deployment holds the service. `None` below [`Level::RELEASES`].
-    pub hold: Option<crate::write::handover::Hold>,
-    /// The record for the last run of a job that sets DNS records. `None` below [`Level::DNS_CHALLENGES`].
-    pub dns_challenge: Option<crate::credentials::tls::DnsChallenge>,
-}
-
-impl ServiceObject {
-    /// Returns the index of the write that began the last update. Tasks that were created since run the current spec.
-    pub fn update_index(&self) -> u64 {
-        self.update.unwrap_or(self.index)
-    }
-
-    /// Returns the stored progress if it belongs to the last update.
-    pub fn progress_of_update<'a>(&self, stored: Option<&'a Progress>) -> Option<&'a Progress> {
-        stored.filter(|progress| progress.index == self.update_index())
-    }
-
-    /// Returns the progress that clients see. A failed update stays visible until its rollback has progress of its own,
-    /// or a client would take the restored version for a success.
-    pub fn shown_progress<'a>(&self, stored: Option<&'a Progress>) -> Option<&'a Progress> {
-        let is_failure = stored?.state == UpdateState::RollbackStarted;
-        if self.rolled_back && is_failure {
-            return stored;
-        }
-        self.progress_of_update(stored)
-    }
-
-    /// Returns the registry credentials for tasks that were created when the service had this index.
-    pub fn credentials_at(&self, index: u64) -> Option<&Sealed> {
-        if index >= self.update_index() {
-            self.credentials.as_ref()
-        } else {
-            self.previous_credentials.as_ref()
-        }
-    }
-
-    /// Returns the oldest key generation that encrypted any of the service's credentials.
-    pub fn oldest_key_generation(&self) -> Option<u64> {
-        self.credentials
-            .iter()
-            .chain(&self.previous_credentials)
-            .map(|sealed| sealed.key_generation)
-            .min()
-    }
-}
-
 /// The executed requests of one node. A request that is sent again gets its original response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RequestLog {
@@ -431,217 +353,11 @@ impl RequestLog {
     }
 }
 
-/// The progress of a service's update. Written by the holder of the service's shard lease.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Progress {
-    /// Index of the write that began the update.
-    pub index: u64,
-    /// State of the update.
-    pub state: UpdateState,
-    /// Time when the update began.
-    pub started: WallTime,
-    /// Time when the update ended; `None` while it is in progress.
-    pub completed: Option<WallTime>,
-    /// Human-readable description of the state.
-    pub message: String,
-}
-
-/// The state of an update. Source: Docker Engine API v1.50, `Service.UpdateStatus.State`.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum UpdateState {
-    /// Tasks are being replaced.
-    #[default]
-    Updating,
-    /// The update stopped after a failure and waits for an operator.
-    Paused,
-    /// All tasks run the new spec.
-    Completed,
-    /// The update failed or a user asked for a rollback. Tasks are being replaced, or will be once the previous spec is
-    /// restored.
-    RollbackStarted,
-    /// The rollback stopped after a failure and waits for an operator.
-    RollbackPaused,
-    /// All tasks run the previous spec again.
-    RollbackCompleted,
-}
-
-/// A slot with its current and past tasks.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Slot {
-    /// Tasks, the newest first. Those with a desired state up to running are current: one, two during a start-first
-    /// update, or three if the newer one is lost. The others are history: at most
-    /// [`crate::settings::ClusterSettings::task_history`] that have ended, and some that are still shutting down.
-    pub tasks: Vec<SlotTask>,
-    /// The node on which the slot's last task kept data ([`TaskReport::keeps_data`]). Unlike reports, this survives the
-    /// loss of that node. `None` below [`Level::REMEMBERED_DATA`].
-    pub home: Option<NodeId>,
-    /// Why tasks are replaced, where that is no error and so not in their notes. Empty below
-    /// [`Level::RECORDED_DECISIONS`].
-    pub reasons: BTreeMap<TaskId, String>,
-    /// The last task that has passed the check of a guarded update, and the time of that by its node's clock. `None`
-    /// below [`Level::RECORDED_DECISIONS`].
-    pub passed: Option<(TaskId, WallTime)>,
-    /// `None` until the first restart, and below [`Level::COUNTED_RESTARTS`].
-    pub restarts: Option<Restarts>,
-    /// True once a task of a service with [an implied restart](crate::spec::ServiceSpec::has_implied_restart) has
-    /// proved to be no one-off step. False below [`Level::IMPLIED_RESTARTS`].
-    pub keeps_running: bool,
-}
-
-/// How often the restart policy has replaced a task that had ended. Unlike the history, this is never trimmed.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Restarts {
-    /// Number of restarts.
-    pub count: u64,
-    /// Time of the last one.
-    pub last: WallTime,
-    /// Why that task had ended.
-    pub cause: String,
-}
-
-impl Restarts {
-    /// Returns the sum of both counts, with the later restart.
-    #[must_use]
-    pub fn plus(self, other: Self) -> Self {
-        let count = self.count.saturating_add(other.count);
-        let later = if other.last < self.last { self } else { other };
-        Self { count, ..later }
-    }
-}
-
-impl Slot {
-    /// Returns why a task waits, is being replaced or was replaced; empty if there is nothing to explain.
-    pub fn reason<'a>(&'a self, task: &'a SlotTask) -> &'a str {
-        match self.reasons.get(&task.id) {
-            Some(reason) if task.note.is_empty() => reason,
-            None if task.note.is_empty() && task.desired == TaskState::Ready => {
-                "held back until its predecessor has stopped"
-            }
-            Some(_) | None => &task.note,
-        }
-    }
-
-    /// Returns the number of trailing fields that are zero. Each encodes to one byte.
-    fn trailing_zero_fields(&self) -> usize {
-        let unset = [
-            !self.keeps_running,
-            self.restarts.is_none(),
-            self.passed.is_none(),
-            self.reasons.is_empty(),
-            self.home.is_none(),
-        ];
-        unset.into_iter().take_while(|is_unset| *is_unset).count()
-    }
-
-    /// Returns a slot with these tasks, which have kept no data.
-    pub fn new(tasks: Vec<SlotTask>) -> Self {
-        Self {
-            tasks,
-            ..Slot::default()
-        }
-    }
-
-    /// Returns the tasks that are meant to run.
-    pub fn current(&self) -> impl Iterator<Item = &SlotTask> {
-        self.tasks
-            .iter()
-            .filter(|task| task.desired <= TaskState::Running)
-    }
-}
-
-/// A task of a slot: its desired state, which the holder of the shard lease writes.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SlotTask {
-    /// Identifier of the task.
-    pub id: TaskId,
-    /// Node that runs the task; `None` while no node is eligible.
-    pub node: Option<NodeId>,
-    /// Desired state: ready, running, shutdown or remove.
-    pub desired: TaskState,
-    /// Time of creation.
-    pub created: WallTime,
-    /// Index of the service whose spec the task runs.
-    pub index: u64,
-    /// Template that the task runs, inline or by hash. The store resolves both forms to JSON.
-    pub template: TemplateRef,
-    /// Published ports of the service at that index.
-    pub ports: Vec<PortConfig>,
-    /// The reason why the task has no node, or why the managers ended it before its node did; empty otherwise.
-    pub note: String,
-    /// The last state that the node had reported when the managers ended the task because the node failed; `None`
-    /// otherwise.
-    pub last_seen: Option<TaskState>,
-    /// Generic resources of the node that were assigned to the task.
-    pub generic: GenericResources,
-}
-
-/// A node's report about a task that it runs.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TaskReport {
-    /// Identifier of the task's service.
-    pub service: ServiceId,
-    /// Slot of the task.
-    pub slot: SlotName,
-    /// State of the task.
-    pub state: TaskState,
-    /// Time when the task entered this state.
-    pub since: WallTime,
-    /// Human-readable description of the state.
-    pub message: String,
-    /// Description of a failure; empty if there was none.
-    pub error: String,
-    /// Identifier of the container; empty until there is one.
-    pub container_id: String,
-    /// Process ID of the container's first process on the node; 0 if none runs.
-    pub pid: u32,
-    /// Exit code of the container; `None` until it has exited.
-    pub exit_code: Option<i32>,
-    /// Address of the container on its node, which the node's own ingress uses.
-    pub address: Option<IpAddr>,
-    /// Addresses of the task in the cluster's networks.
-    pub networks: BTreeMap<ObjectId, Ipv4Addr>,
-    /// True if the task writes to a directory of its node that outlives it. On another node it would start without its
-    /// data.
-    pub keeps_data: bool,
-    /// The writable volumes of the container that its spec does not name, by their path in the container. The value is
-    /// the name of a volume that is kept for the image, or empty for one that is removed with the task. `None` until
-    /// the container has run, and below [`Level::MOUNTED_DATA`].
-    pub unnamed_volumes: Option<UnnamedVolumes>,
-    /// `None` until the task runs, for a service outside a stack, and below [`Level::RELEASES`].
-    pub startup: Option<Startup>,
-    /// True if a starting daemon has found the container dead, as after a reboot. False below
-    /// [`Level::STORED_RELEASES`].
-    pub is_interrupted: bool,
-}
-
-impl TaskReport {
-    /// Returns the number of trailing fields that are zero. Each encodes to one byte.
-    fn trailing_zero_fields(&self) -> usize {
-        let unset = [
-            !self.is_interrupted,
-            self.startup.is_none(),
-            self.unnamed_volumes.is_none(),
-        ];
-        unset.into_iter().take_while(|is_unset| *is_unset).count()
-    }
-}
-
-/// How a task has started, which is what is expected of its successor.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Startup {
-    /// The TCP ports on which other containers can reach it.
-    pub ports: BTreeSet<u16>,
-    /// Time from the start of its container until it ran and listened.
-    pub seconds: u32,
-}
-
-/// See [`TaskReport::unnamed_volumes`].
-pub type UnnamedVolumes = BTreeMap<String, String>;
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::id::{ServiceId, TaskId};
+    use crate::record::SlotName;
 
     fn read(key: Key, value: &Value) -> Result<Value, ValueError> {
         Value::decode(&key, SCHEMA, &value.encode().unwrap())
@@ -737,6 +453,10 @@ mod tests {
 #[cfg(test)]
 mod round_trip {
     use super::*;
+    use crate::id::{ServiceId, TaskId};
+    use crate::object::Sealed;
+    use crate::record::SlotName;
+    use crate::spec::{GenericResources, PortConfig};
 
     /// Version 0.1 refuses a frame with one byte more.
     #[test]

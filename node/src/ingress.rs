@@ -9,16 +9,18 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, SocketAddr, SocketAddrV4};
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use parking_lot::{Mutex, MutexGuard, RwLock};
+use shoal_control::network::client_address::Source;
 use shoal_control::network::flows::{FLOWS_MAX, Flows};
 use shoal_control::network::http::table::HttpTable;
-use shoal_control::network::routes::{Backend, Route, RouteTable};
-use shoal_protocol::network::subnet::Subnet;
+use shoal_control::network::routes::{Backend, HostPort, Route, RouteTable};
+use shoal_network::port_socket::Families;
+use shoal_network::return_path::ReturnPath;
 use shoal_protocol::spec::{PortSettings, PublishedPort, Transport};
 use shoal_protocol::{NodeId, ServiceId, TaskId, Time};
 use shoal_proxy::Budget;
@@ -60,8 +62,9 @@ use metrics::IngressMetrics;
 use permit::ConnectionPool;
 use port::Port;
 use proxy_process::ProxyProcess;
+use relay::Target;
 use shutdown::Phase;
-use tunnel::{Refusal, TunnelError};
+use tunnel::{Refusal, Request, TunnelError};
 use udp::Upstream;
 
 /// Maximum number of client connections that a node forwards. Beyond that, a new connection evicts one that is idle or
@@ -99,8 +102,7 @@ pub trait TunnelStream: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> TunnelStream for T {}
 
-/// Opens streams to other nodes, which have to pass them to [`IngressHandle::serve_tunnel`] or
-/// [`tunnel::serve_tunnel`].
+/// Opens streams to other nodes, which have to pass them to [`IngressHandle::serve_tunnel`].
 #[async_trait]
 pub trait Tunnels: Send + Sync + 'static {
     /// Opens a stream to `node`. May take a long time if the node is gone, as the ingress applies its own timeouts.
@@ -141,9 +143,8 @@ pub struct IngressConfig {
     pub forwarders: Forwarders,
     /// Runtime of the links to other nodes, on which tunnels are relayed.
     pub links: Handle,
-    /// The subnet of this node's containers, if host-mode ports can be proxied transparently (keeping the client's
-    /// source address). Clients inside this subnet are excluded.
-    pub transparent_subnet: Option<Subnet>,
+    /// Lets tasks see the addresses of their clients.
+    pub return_path: ReturnPath,
     /// The flags that make the HTTP proxy's process log as the daemon does.
     pub proxy_log_flags: Vec<String>,
 }
@@ -207,7 +208,7 @@ struct Shared {
 #[derive(Debug, Default)]
 struct DesiredPorts {
     table: RouteTable,
-    host: BTreeMap<PublishedPort, SocketAddr>,
+    host: BTreeMap<PublishedPort, HostPort>,
     /// The listen address and the container's address for each port.
     standalone: BTreeMap<PublishedPort, (Option<IpAddr>, SocketAddr)>,
 }
@@ -286,7 +287,7 @@ impl IngressHandle {
     /// Replaces the ports to listen on. `table` has the ports of all nodes. `host` has those that local tasks publish
     /// in host mode, each with the task's own address. Connections to backends that are no longer listed continue until
     /// they end. Flows move to another backend with their next datagram.
-    pub fn apply(&self, table: RouteTable, host: BTreeMap<PublishedPort, SocketAddr>) {
+    pub fn apply(&self, table: RouteTable, host: BTreeMap<PublishedPort, HostPort>) {
         self.desired.send_if_modified(|desired| {
             let changed = desired.table != table || desired.host != host;
             (desired.table, desired.host) = (table, host);
@@ -321,16 +322,16 @@ impl IngressHandle {
         stream: impl TunnelStream,
         gone: impl Future<Output = ()>,
     ) -> Result<(), TunnelError> {
-        let find = |task, port| {
-            self.published_backend(Transport::Tcp, task, port)
-                .or_else(|| self.routed_backend(task, port))
+        let find = |request| {
+            self.published_backend(Transport::Tcp, request)
+                .or_else(|| self.routed_backend(request))
         };
         self.serve_tunnel_to(find, stream, gone).await
     }
 
     async fn serve_tunnel_to(
         &self,
-        find: impl Fn(TaskId, u16) -> Option<SocketAddr>,
+        find: impl Fn(Request) -> Option<Target>,
         mut stream: impl TunnelStream,
         gone: impl Future<Output = ()>,
     ) -> Result<(), TunnelError> {
@@ -343,7 +344,7 @@ impl IngressHandle {
         metrics.tunnels_served.add(1);
         let result = tunnel::serve_tunnel(
             stream,
-            |task, port| self.connection(task, find(task, port)),
+            |request| self.connection(request.task, find(request)),
             gone,
         )
         .await;
@@ -366,7 +367,7 @@ impl IngressHandle {
         let ingress = self.clone();
         tokio::spawn(async move {
             let gone = channel.gone().cancelled_owned();
-            let find = |task, port| ingress.routed_backend(task, port);
+            let find = |request| ingress.routed_backend(request);
             if let Err(error) = ingress.serve_tunnel_to(find, channel, gone).await {
                 tracing::debug!(%error, "tunnel failed");
             }
@@ -382,8 +383,8 @@ impl IngressHandle {
         };
 
         metrics.tunnels_served.add(1);
-        let result = datagrams::serve(stream, |task, port| {
-            self.published_backend(Transport::Udp, task, port)
+        let result = datagrams::serve(stream, |request| {
+            self.published_backend(Transport::Udp, request)
         })
         .await;
         if matches!(result, Err(TunnelError::Refused(_))) {
@@ -396,8 +397,8 @@ impl IngressHandle {
     fn connection(
         &self,
         task: TaskId,
-        address: Option<SocketAddr>,
-    ) -> Result<(SocketAddr, Connection), Refusal> {
+        target: Option<Target>,
+    ) -> Result<(Target, Connection), Refusal> {
         let tracker = &self.shared.config.tracker;
         let exceeds_share =
             tracker.open(task) > TASK_FACTOR * self.shared.tunnels_served.available_permits();
@@ -405,18 +406,14 @@ impl IngressHandle {
             return Err(Refusal::Busy);
         }
 
-        let address = address.ok_or(Refusal::NoSuchTask)?;
+        let target = target.ok_or(Refusal::NoSuchTask)?;
         let connection = tracker.connect(task).ok_or(Refusal::NoSuchTask)?;
-        Ok((address, connection))
+        Ok((target, connection))
     }
 
-    /// Returns the address of a local task that is not draining, if a published port targets `port`.
-    fn published_backend(
-        &self,
-        transport: Transport,
-        task: TaskId,
-        port: u16,
-    ) -> Option<SocketAddr> {
+    /// Finds a local task that is not draining, if a published port targets the requested port.
+    fn published_backend(&self, transport: Transport, request: Request) -> Option<Target> {
+        let Request { task, port, .. } = request;
         if self.shared.config.tracker.is_draining(task) {
             return None;
         }
@@ -426,16 +423,19 @@ impl IngressHandle {
             if published.transport == transport
                 && let Some(address) = self.local_address(route.backends.get(&task), port)
             {
-                return Some(address);
+                return Some(self.shared.tunnel_target(request, address));
             }
         }
 
         None
     }
 
-    fn routed_backend(&self, task: TaskId, port: u16) -> Option<SocketAddr> {
-        self.shared
-            .routed_address(self.shared.config.node, task, port)
+    /// Finds a local task behind an HTTP route. It sees this node's address, whatever the request says.
+    fn routed_backend(&self, Request { task, port, .. }: Request) -> Option<Target> {
+        let address = self
+            .shared
+            .routed_address(self.shared.config.node, task, port);
+        address.map(Target::from)
     }
 
     /// Returns the address of a backend if it is on this node and has this port.
@@ -446,6 +446,9 @@ impl IngressHandle {
     }
 }
 
+/// The ports of all kinds, each with its route and the clients that it accepts.
+type Routes = BTreeMap<PublishedPort, (Route, Families)>;
+
 /// A port that is open or being opened, with the tokio task that serves it.
 struct OpenPort {
     port: Arc<Port>,
@@ -455,8 +458,13 @@ struct OpenPort {
 
 impl OpenPort {
     /// Spawns the tokio task that opens and serves a port.
-    fn spawn(shared: &Arc<Shared>, published: PublishedPort, route: Route) -> Self {
-        let port = Arc::new(Port::new(published, route, &shared.config));
+    fn spawn(
+        shared: &Arc<Shared>,
+        published: PublishedPort,
+        route: Route,
+        families: Families,
+    ) -> Self {
+        let port = Arc::new(Port::new(published, route, families, &shared.config));
         let closing = CancellationToken::new();
         let task = match published.transport {
             Transport::Udp => {
@@ -476,11 +484,13 @@ impl OpenPort {
         }
     }
 
-    /// Returns true if `routes` still has this port, with the same listen address.
-    fn is_wanted(&self, routes: &RouteTable) -> bool {
+    /// Returns true if `routes` still has this port, with the same listen address and families.
+    fn is_wanted(&self, routes: &Routes) -> bool {
         routes
             .get(&self.port.published)
-            .is_some_and(|route| route.settings.address == self.port.address)
+            .is_some_and(|(route, families)| {
+                route.settings.address == self.port.address && *families == self.port.families
+            })
     }
 }
 
@@ -501,9 +511,12 @@ async fn reconcile_ports(shared: Arc<Shared>, mut changes: watch::Receiver<Desir
             close(&shared, published, open).await;
         }
 
-        for (published, route) in routes {
+        for (published, (route, families)) in routes {
             let Some(open) = open_ports.get(&published) else {
-                open_ports.insert(published, OpenPort::spawn(&shared, published, route));
+                open_ports.insert(
+                    published,
+                    OpenPort::spawn(&shared, published, route, families),
+                );
                 continue;
             };
 
@@ -601,14 +614,21 @@ async fn close(shared: &Shared, published: PublishedPort, open: OpenPort) {
 
 /// Merges all kinds of ports. A port of the route table wins over the same port in host mode, as it is published on
 /// every node. A standalone container keeps its port, as it was there first.
-fn merge_routes(desired: &DesiredPorts, here: NodeId) -> RouteTable {
-    let mut routes = RouteTable::new();
-    for (port, target) in &desired.host {
-        routes.insert(*port, host_route(here, None, *target));
+fn merge_routes(desired: &DesiredPorts, here: NodeId) -> Routes {
+    let mut routes = Routes::new();
+    for (port, host) in &desired.host {
+        let families = if host.is_ipv6_only {
+            Families::Ipv6
+        } else {
+            Families::Both
+        };
+        routes.insert(*port, (host_route(here, None, host.target), families));
     }
-    routes.extend(desired.table.clone());
+    for (port, route) in &desired.table {
+        routes.insert(*port, (route.clone(), Families::Both));
+    }
     for (port, (address, target)) in &desired.standalone {
-        routes.insert(*port, host_route(here, *address, *target));
+        routes.insert(*port, (host_route(here, *address, *target), Families::Both));
     }
     routes
 }
@@ -644,20 +664,24 @@ impl Shared {
         self.flows.lock()
     }
 
-    /// Returns the source address for a client's connection to a task; `None` for the host's address. As with Docker,
-    /// tasks behind host-mode ports see the client's address.
-    fn transparent_source(&self, task: TaskId, client: SocketAddr) -> Option<SocketAddr> {
-        if task != HOST_TASK {
-            return None;
-        }
-
-        let containers = self.config.transparent_subnet?;
-        match client.ip().to_canonical() {
-            IpAddr::V4(ip) if !ip.is_loopback() && !containers.contains(ip) => {
-                Some((ip, client.port()).into())
+    /// Returns the source of a client's connection to a task; `None` for this node's own address. Only in host mode
+    /// does the client keep its port, since it may call several nodes from one port.
+    fn source(&self, client: SocketAddr, task: TaskId, address: IpAddr) -> Option<SocketAddrV4> {
+        match self.config.return_path.source(client.ip(), address) {
+            Source::Node => None,
+            Source::Client(source) if task == HOST_TASK => {
+                Some(SocketAddrV4::new(source, client.port()))
             }
-            IpAddr::V4(_) | IpAddr::V6(_) => None,
+            Source::Client(source) | Source::StandIn(source) => Some(SocketAddrV4::new(source, 0)),
         }
+    }
+
+    /// Returns how to connect to the local task at `address` for a tunnel's request.
+    fn tunnel_target(&self, request: Request, address: SocketAddr) -> Target {
+        let source = request
+            .client
+            .and_then(|client| self.source(SocketAddr::new(client, 0), request.task, address.ip()));
+        Target { address, source }
     }
 
     fn set_port_error(&self, port: PublishedPort, error: String) {

@@ -57,7 +57,7 @@ const KINDS: [Kind; 9] = [
     Kind::new::<wire::RenewResponse>("renew-reply"),
     Kind::new::<wire::SecretRequest>("secret"),
     Kind::new::<wire::SecretResponse>("secret-reply"),
-    Kind::new::<tunnel::Request>("tunnel"),
+    Kind::new::<tunnel::Destination>("tunnel"),
     Kind::new::<tunnel::Reply>("tunnel-reply"),
 ];
 

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs::File;
+use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -20,6 +21,7 @@ use bollard::query_parameters::{
 use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
 use parking_lot::{Mutex, MutexGuard};
 use rustix::fs::{AtFlags, OFlags, statat};
+use shoal_control::network::routes::EnginePorts;
 use shoal_control::storage::images::{GcPolicy, Wanted};
 use shoal_control::task::health::HealthStatus;
 use shoal_control::task::plan::{
@@ -119,6 +121,8 @@ pub struct DockerConfig {
 pub struct DockerDriver {
     config: DockerConfig,
     engine: String,
+    /// The address on which the engine is told to open ports in host mode; `None` leaves that to its own setting.
+    port_address: Option<Ipv4Addr>,
     docker: Docker,
     /// The same client with [`LONG_REQUEST_TIMEOUT`].
     long_timeout: Docker,
@@ -146,10 +150,12 @@ impl DockerDriver {
         let version = version.split('+').next().unwrap_or_default(); // without Debian's suffix
         let long_timeout = docker.clone().with_timeout(LONG_REQUEST_TIMEOUT);
         let engine = format!("docker {version}");
+        let port_address = network::port_address(&docker).await?;
         shutdown::record_owner(&config);
         Ok(Self {
             config,
             engine,
+            port_address,
             docker,
             long_timeout,
             volume_directory: OnceLock::new(),
@@ -242,7 +248,7 @@ impl DockerDriver {
         create::check_mounts(plan, (version.major_version, version.minor_version))?;
 
         let engine_version = self.engine.trim_start_matches("docker ");
-        if plan.is_isolated && create::breaks_internal_dns(engine_version) {
+        if plan.has_only_internal_networks() && create::breaks_internal_dns(engine_version) {
             return Err(DriverError::Refused(format!(
                 "{} cannot resolve names for tasks that are only in internal networks; upgrade it to 26.1.3 or later",
                 self.engine
@@ -305,7 +311,8 @@ impl DockerDriver {
         }
         plan.choose_hostname();
 
-        let mut body = create::body(&plan, plan.is_isolated || egress.is_some());
+        let leaves_bridge = plan.is_isolated || egress.is_some();
+        let mut body = create::body(&plan, leaves_bridge, self.port_address);
         body.labels
             .get_or_insert_default()
             .extend(egress.map(egress::label));
@@ -418,8 +425,11 @@ impl Driver for DockerDriver {
         self.engine.clone()
     }
 
-    fn publishes_host_ports(&self) -> bool {
-        true
+    fn engine_ports(&self) -> EnginePorts {
+        match self.port_address {
+            Some(_) => EnginePorts::Ipv4,
+            None => EnginePorts::All,
+        }
     }
 
     fn volumes(&self) -> Option<Arc<dyn Volumes>> {

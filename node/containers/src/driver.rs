@@ -12,6 +12,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use serde::{Deserialize, Serialize};
+use shoal_control::network::routes::EnginePorts;
 use shoal_control::storage::images::{GcPolicy, Wanted};
 use shoal_control::task::health::HealthStatus;
 use shoal_control::task::lifecycle::ellipsize;
@@ -20,7 +21,6 @@ use shoal_images::ImageError;
 pub use shoal_images::{ImageInfo, PULL_TIMEOUT, RemovedImage};
 use shoal_protocol::credentials::registry_auth::RegistryAuth;
 use shoal_protocol::docker_api::ContainerStats;
-use shoal_protocol::network::subnet::Subnet;
 use shoal_protocol::spec::mount::{Mount, MountKind};
 use shoal_protocol::{TaskId, WallTime};
 use tokio::io::AsyncRead;
@@ -317,14 +317,8 @@ pub trait Driver: Send + Sync + 'static {
     /// Returns the name and version of the engine, such as `docker 20.10.24` or `embedded 0.1.0`.
     fn engine(&self) -> String;
 
-    /// Returns true if the engine opens the ports that tasks publish in host mode. Otherwise the ingress opens them.
-    fn publishes_host_ports(&self) -> bool;
-
-    /// Returns the containers' subnet if transparent proxying to it works. Then the ingress can connect to containers
-    /// with the client's address as the source.
-    fn transparent_subnet(&self) -> Option<Subnet> {
-        None
-    }
+    /// Returns what the engine opens of the ports that tasks publish in host mode. The ingress opens the rest.
+    fn engine_ports(&self) -> EnginePorts;
 
     /// Returns a message for operators if a problem with this machine prevents all containers from starting.
     fn host_problem(&self) -> Option<String> {

@@ -16,6 +16,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use futures::stream::{BoxStream, StreamExt};
 use parking_lot::Mutex;
+use shoal_control::network::routes::EnginePorts;
 use shoal_control::storage::images::{GcPolicy, Wanted};
 use shoal_control::task::health::HealthStatus;
 use shoal_control::task::{ContainerPlan, FoundContainer, FoundState, Running};
@@ -106,7 +107,7 @@ impl EmbeddedDriver {
         config.data_dir.clone_from(&storage.data_dir);
         let containers = storage.containers.clone();
 
-        let network = Network::open(&config.data_dir, config.node, config.container_pool, true)
+        let network = Network::open(&config.data_dir, config.node, config.container_pool)
             .await
             .map_err(failed("failed to create the containers' network"))?;
         let network = Arc::new(network);
@@ -212,12 +213,8 @@ impl Driver for EmbeddedDriver {
         concat!("embedded ", env!("CARGO_PKG_VERSION")).to_owned()
     }
 
-    fn publishes_host_ports(&self) -> bool {
-        false
-    }
-
-    fn transparent_subnet(&self) -> Option<Subnet> {
-        self.network.transparent_subnet()
+    fn engine_ports(&self) -> EnginePorts {
+        EnginePorts::None
     }
 
     fn inventory(self: Arc<Self>) -> Option<Arc<dyn Inventory>> {

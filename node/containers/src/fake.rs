@@ -12,6 +12,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures::stream::BoxStream;
 use parking_lot::{Mutex, MutexGuard};
+use shoal_control::network::routes::EnginePorts;
 use shoal_control::task::health::{HealthStatus, Policy};
 use shoal_control::task::{ContainerPlan, FoundContainer, FoundState, Running};
 use shoal_protocol::TaskId;
@@ -205,8 +206,8 @@ impl Driver for FakeDriver {
         format!("fake {}", env!("CARGO_PKG_VERSION"))
     }
 
-    fn publishes_host_ports(&self) -> bool {
-        true
+    fn engine_ports(&self) -> EnginePorts {
+        EnginePorts::All
     }
 
     async fn close(&self) -> Result<(), DriverError> {

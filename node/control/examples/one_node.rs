@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use shoal_control::core::{Action, Boot, Control, Event, bootstrap};
 use shoal_control::faults::Faults;
+use shoal_control::network::routes::EnginePorts;
 use shoal_control::task::{DriverCall, DriverReport, Running};
 use shoal_protocol::credentials::token::{Role, RoleGrant};
 use shoal_protocol::spec::Availability;
@@ -110,7 +111,7 @@ fn first_manager() -> Boot {
         voter_timeout: Duration::from_secs(30),
         mesh_limit: shoal_control::membership::topology::MESH_LIMIT_DEFAULT,
         status: NodeStatus::default(),
-        serves_host_ports: false,
+        engine_ports: EnginePorts::All,
         addresses: BTreeMap::new(),
         seed: 1,
         faults: Faults::default(),

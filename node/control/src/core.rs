@@ -174,7 +174,7 @@ impl Control {
             planner: Planner::new(),
             key_rotation: KeyRotation::default(),
             requests: Requests::new(boot.me, boot.incarnation, boot.faults),
-            traffic: Traffic::new(boot.me, boot.serves_host_ports, now.time),
+            traffic: Traffic::new(boot.me, boot.engine_ports, now.time),
             volumes: volumes::VolumeTracker::default(),
             fencing: Fencing::new(boot.me, now.time),
             provisional: Provisional::new(boot.incarnation, now.time),

@@ -3,6 +3,7 @@
 //! Start at `endpoints`, from which all three take their tasks.
 
 pub mod allocator;
+pub mod client_address;
 pub mod connections;
 pub(crate) mod endpoints;
 pub mod flows;

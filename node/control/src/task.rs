@@ -77,8 +77,7 @@ pub struct ContainerPlan {
     /// Attachments of the container to networks of the cluster.
     #[serde(default)]
     pub attachments: Vec<Attachment>,
-    /// True if the container reaches nothing outside these networks: all of them are internal, and it publishes no
-    /// port.
+    /// True if the container is not connected to its node at all: its networks are internal, and it publishes no port.
     #[serde(default)]
     pub is_isolated: bool,
     /// The host name that the container gets if it keeps data, which only its image may tell. `None` if it must not get
@@ -91,6 +90,12 @@ pub struct ContainerPlan {
 }
 
 impl ContainerPlan {
+    /// Returns true if the container has no way out of its networks. It may still have published ports.
+    pub fn has_only_internal_networks(&self) -> bool {
+        let mut attachments = self.attachments.iter();
+        !self.attachments.is_empty() && attachments.all(|attachment| attachment.is_internal)
+    }
+
     /// Gives the container its stable host name if it keeps data. Its mounts have to include those for its image.
     pub fn choose_hostname(&mut self) {
         let keeps_data = self.spec.mounts.iter().any(|mount| mount.data().is_some());

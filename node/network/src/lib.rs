@@ -8,4 +8,5 @@ pub mod netlink_monitor;
 pub mod overlay;
 pub mod port_socket;
 pub mod resolv_conf;
+pub mod return_path;
 pub mod systemd;

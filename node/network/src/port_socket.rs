@@ -23,6 +23,15 @@ pub struct PortSocket {
     is_wildcard: bool,
 }
 
+/// The clients that a socket on the unspecified IPv6 address accepts, regardless of `net.ipv6.bindv6only`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Families {
+    /// Those with IPv4 or IPv6.
+    Both,
+    /// Only those with IPv6.
+    Ipv6,
+}
+
 /// Size and addresses of a received datagram.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Received {
@@ -34,7 +43,7 @@ pub struct Received {
 
 impl PortSocket {
     /// Opens a socket on one address, or on all if the address is unspecified.
-    pub fn open(address: SocketAddr) -> io::Result<Self> {
+    pub fn open(address: SocketAddr, families: Families) -> io::Result<Self> {
         let is_wildcard = address.ip().is_unspecified();
         let family = match address {
             SocketAddr::V4(_) => AddressFamily::INET,
@@ -47,8 +56,7 @@ impl PortSocket {
             match address {
                 SocketAddr::V4(_) => setsockopt(&socket, sockopt::Ipv4PacketInfo, &true)?,
                 SocketAddr::V6(_) => {
-                    // One socket serves both families, regardless of `net.ipv6.bindv6only`.
-                    rustix::net::sockopt::set_ipv6_v6only(&socket, false)?;
+                    rustix::net::sockopt::set_ipv6_v6only(&socket, families == Families::Ipv6)?;
                     setsockopt(&socket, sockopt::Ipv6RecvPacketInfo, &true)?;
                 }
             }
@@ -214,16 +222,16 @@ mod tests {
     async fn answers_come_from_the_address_that_was_asked() {
         let other = IpAddr::from([127, 0, 0, 9]);
         let loopback = IpAddr::from([127, 0, 0, 1]);
-        let v4 = PortSocket::open("0.0.0.0:0".parse().unwrap()).unwrap();
+        let v4 = PortSocket::open("0.0.0.0:0".parse().unwrap(), Families::Both).unwrap();
         answers_come_from(v4, &[loopback, other]).await;
-        let one = PortSocket::open("127.0.0.9:0".parse().unwrap()).unwrap();
+        let one = PortSocket::open("127.0.0.9:0".parse().unwrap(), Families::Both).unwrap();
         answers_come_from(one, &[other]).await;
     }
 
     #[tokio::test]
     #[ignore = "needs IPv6 on loopback"]
     async fn an_ipv6_socket_answers_from_addresses_of_both_families() {
-        let both = PortSocket::open("[::]:0".parse().unwrap()).unwrap();
+        let both = PortSocket::open("[::]:0".parse().unwrap(), Families::Both).unwrap();
         let asked = [
             Ipv6Addr::LOCALHOST.into(),
             [127, 0, 0, 1].into(),
@@ -234,8 +242,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_taken_port_is_an_error() {
-        let first = PortSocket::open("127.0.0.1:0".parse().unwrap()).unwrap();
-        let again = PortSocket::open(first.inner.local_addr().unwrap());
+        let first = PortSocket::open("127.0.0.1:0".parse().unwrap(), Families::Both).unwrap();
+        let again = PortSocket::open(first.inner.local_addr().unwrap(), Families::Both);
         assert_eq!(
             again.err().map(|error| error.kind()),
             Some(io::ErrorKind::AddrInUse)

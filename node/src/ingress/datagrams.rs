@@ -6,16 +6,14 @@
 
 use std::cell::RefCell;
 use std::io;
-use std::net::SocketAddr;
 
-use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType};
-use shoal_protocol::TaskId;
+use rustix::net::{RecvFlags, SendFlags, SocketType};
 use shoal_protocol::codec::CodecError;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, Interest};
 use tokio::net::UdpSocket;
 
-use super::relay;
-use super::tunnel::{self, Refusal, TunnelError};
+use super::relay::Target;
+use super::tunnel::{self, Refusal, Request, TunnelError};
 
 /// Maximum size of a UDP datagram over IPv4, in bytes (RFC 768, RFC 791). A longer one on a stream is an error.
 pub(super) const DATAGRAM_BYTES_MAX: usize = 65_507;
@@ -29,21 +27,10 @@ thread_local! {
     static BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; usize::from(u16::MAX)]);
 }
 
-/// Returns a socket that sends to a task and receives only from it. `source` is the address that the task sees; `None`
-/// for one of this machine's own.
-pub(super) fn connect(task: SocketAddr, source: Option<SocketAddr>) -> io::Result<UdpSocket> {
-    let family = if task.is_ipv4() {
-        AddressFamily::INET
-    } else {
-        AddressFamily::INET6
-    };
-    let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
-    let socket = rustix::net::socket_with(family, SocketType::DGRAM, flags, None)?;
-
-    if let Some(source) = source {
-        relay::bind_transparent(&socket, source)?;
-    }
-    rustix::net::connect(&socket, &task)?;
+/// Returns a socket that sends to a task and receives only from it.
+pub(super) fn connect(task: Target) -> io::Result<UdpSocket> {
+    let socket = task.socket(SocketType::DGRAM)?;
+    rustix::net::connect(&socket, &task.address)?;
     UdpSocket::from_std(socket.into())
 }
 
@@ -104,16 +91,16 @@ pub(super) async fn read(
     Ok(Some(datagram))
 }
 
-/// Serves one flow on the far node until it ends. `resolve` returns the address of a local task that publishes the
+/// Serves one flow on the far node until it ends. `resolve` finds a local task that publishes the
 /// container port over UDP.
 pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
     mut stream: S,
-    resolve: impl Fn(TaskId, u16) -> Option<SocketAddr>,
+    resolve: impl Fn(Request) -> Option<Target>,
 ) -> Result<(), TunnelError> {
-    let Some(address) = tunnel::read_request(&mut stream, resolve).await? else {
+    let Some(target) = resolve(tunnel::read_request(&mut stream).await?) else {
         return tunnel::refuse(&mut stream, Refusal::NoSuchTask).await;
     };
-    let Ok(task) = connect(address, None) else {
+    let Ok(task) = connect(target) else {
         return tunnel::refuse(&mut stream, Refusal::Refused).await;
     };
     tunnel::confirm(&mut stream).await?;
@@ -144,6 +131,7 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
 
 #[cfg(test)]
 mod tests {
+    use std::net::SocketAddr;
     use std::time::Duration;
 
     use tokio::time::timeout;
@@ -178,7 +166,7 @@ mod tests {
     #[tokio::test]
     async fn a_task_that_does_not_listen_is_noticed() {
         let gone = SocketAddr::from(([127, 0, 0, 1], reserve_port()));
-        let socket = connect(gone, None).unwrap();
+        let socket = connect(gone.into()).unwrap();
         assert!(send(&socket, b"anybody?").unwrap());
         let error = timeout(Duration::from_secs(20), receive(&socket))
             .await

@@ -16,13 +16,14 @@ use shoal_control::network::proxy_protocol;
 use shoal_protocol::TaskId;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until};
 use tracing::debug;
 
 use super::forwarders::LoadGuard;
 use super::metrics::{BackendCounts, PortMetrics};
 use super::permit::{self, Permit};
 use super::port::{FirstByteWait, Port, SelectedBackend};
+use super::relay::Target;
 use super::tunnel::{self, Refusal, TunnelError};
 use super::{Shared, TunnelStream, relay};
 use crate::connection_tracker::Connection;
@@ -66,7 +67,7 @@ pub(super) async fn forward(
     };
 
     metrics.add(|port| &port.open, 1);
-    forward_permitted(shared, port, client, load, permit).await;
+    forward_permitted(shared, port, client, address, load, permit).await;
     metrics.sub(|port| &port.open, 1);
 }
 
@@ -75,11 +76,14 @@ async fn forward_permitted(
     shared: &Shared,
     port: &Arc<Port>,
     client: TcpStream,
+    address: SocketAddr,
     load: LoadGuard,
     mut permit: Permit,
 ) {
     let metrics = &port.metrics;
-    let Some((selected, mut upstream)) = connect(shared, port, &client, &permit).await else {
+    // A program trusts a PROXY header only if it comes from the address of a proxy.
+    let shown = port.proxy().is_none().then_some(address);
+    let Some((selected, mut upstream)) = connect(shared, port, shown, &permit).await else {
         metrics.add(|port| &port.given_up, 1);
         debug!(port = %port.published, "no backend accepted the connection");
         return relay::reset(client);
@@ -174,14 +178,14 @@ async fn send_proxy_header(
 }
 
 /// Connects to a backend of the port. Gives up after [`CONNECT_TIMEOUT`] or [`SLOW_CONNECT_TIMEOUT`], or immediately if
-/// there is no backend and none is expected.
+/// there is no backend and none is expected. The task sees `client`, or without one the address of its node.
 ///
 /// Slow attempts continue while others are tried, and the first to succeed wins, so a backend is reached even if all of
 /// them are slow. There is at most one attempt per backend at a time.
 async fn connect(
     shared: &Shared,
     port: &Arc<Port>,
-    client: &TcpStream,
+    client: Option<SocketAddr>,
     permit: &Permit,
 ) -> Option<(SelectedBackend, Upstream)> {
     let began = Instant::now();
@@ -250,14 +254,14 @@ async fn attempt(
     shared: &Shared,
     port: &Port,
     selected: SelectedBackend,
-    client: &TcpStream,
+    client: Option<SocketAddr>,
     permit: &Permit,
 ) -> (SelectedBackend, Result<Upstream, TunnelError>) {
     let is_local = selected.backend.node == shared.config.node;
     let result = if is_local {
         connect_local(shared, &selected, client).await
     } else {
-        open_tunnel(shared, &selected, permit).await
+        open_tunnel(shared, &selected, client, permit).await
     };
 
     if result.is_ok() {
@@ -273,43 +277,29 @@ async fn attempt(
 async fn connect_local(
     shared: &Shared,
     selected: &SelectedBackend,
-    client: &TcpStream,
+    client: Option<SocketAddr>,
 ) -> Result<Upstream, TunnelError> {
     let connection = shared.config.tracker.connect(selected.task);
     let connection = connection.ok_or(TunnelError::Refused(Refusal::NoSuchTask))?;
     let address = SocketAddr::new(selected.backend.address, selected.backend.port);
+    let source = client.and_then(|client| shared.source(client, selected.task, address.ip()));
 
-    if let Ok(client_address) = client.peer_addr()
-        && let Some(source) = shared.transparent_source(selected.task, client_address)
-    {
-        // Other software may have broken the routing of replies. Hiding the client's address is then better than
-        // failing the connection.
-        match timeout(HEDGE_DELAY, relay::dial(address, Some(source))).await {
-            Ok(Ok(task)) => return Ok(Upstream::Task(task, connection)),
-            // The task is not listening, so another source address would not help.
-            Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {
-                return Err(error.into());
-            }
-            Ok(Err(_)) | Err(_) => {
-                debug!(%source, "failed to connect to a task from the client's address; using the host's")
-            }
-        }
-    }
-
-    let task = relay::dial(address, None).await?;
+    let task = relay::dial(Target { address, source }).await?;
     Ok(Upstream::Task(task, connection))
 }
 
 async fn open_tunnel(
     shared: &Shared,
     selected: &SelectedBackend,
+    client: Option<SocketAddr>,
     permit: &Permit,
 ) -> Result<Upstream, TunnelError> {
     let reservation = permit
         .reserve_tunnel(selected.backend.node)
         .map_err(|Full| TunnelError::Refused(Refusal::Busy))?;
     let mut stream = shared.tunnels.open(selected.backend.node).await?;
-    tunnel::request(&mut stream, selected.task, selected.backend.port).await?;
+    let client = client.map(|client| client.ip());
+    tunnel::request(&mut stream, selected.task, selected.backend.port, client).await?;
     Ok(Upstream::Tunnel(stream, reservation))
 }
 

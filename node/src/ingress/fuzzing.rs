@@ -45,7 +45,7 @@ pub fn serve_trunk(bytes: &[u8]) {
 }
 
 async fn echo(mut channel: Channel) {
-    if tunnel::read_request(&mut channel, |_, _| ()).await.is_ok() {
+    if tunnel::read_request(&mut channel).await.is_ok() {
         let (mut reader, mut writer) = io::split(channel);
         let _ = io::copy(&mut reader, &mut writer).await;
     }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rustix::net::SocketFlags;
+use shoal_network::port_socket::Families;
 use shoal_network::systemd::{self, Kept};
 use shoal_protocol::spec::PublishedPort;
 use tokio::io::Interest;
@@ -13,7 +14,7 @@ use tokio::io::unix::AsyncFd;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
-use tracing::{debug, error, info, warn};
+use tracing::{debug, error, info, trace, warn};
 
 use super::port::{Port, PortPermit};
 use super::shutdown::Phase;
@@ -65,8 +66,12 @@ pub(super) async fn listen(shared: Arc<Shared>, port: Arc<Port>, closing: Cancel
 pub(super) async fn open_port<T>(
     shared: &Shared,
     port: &Port,
-    open: fn(SocketAddr) -> io::Result<T>,
+    open: fn(SocketAddr, Families) -> io::Result<T>,
 ) -> T {
+    if port.families == Families::Ipv6 {
+        return bind_ipv6(shared, port.published, open).await;
+    }
+
     bind_with_retry(shared, port.published, port.address, open, |result| {
         shared.bind_results.send_modify(|results| {
             results.insert(port.published, result);
@@ -75,12 +80,34 @@ pub(super) async fn open_port<T>(
     .await
 }
 
+/// Binds the IPv6 side of a port that the engine serves for IPv4, retrying until that succeeds. A failure is no problem
+/// of the node: the machine may have no IPv6, or the engine may have opened that side as well.
+async fn bind_ipv6<T>(
+    shared: &Shared,
+    published: PublishedPort,
+    open: fn(SocketAddr, Families) -> io::Result<T>,
+) -> T {
+    let address = match shared.config.publish_addr {
+        None => Ipv6Addr::UNSPECIFIED,
+        Some(IpAddr::V6(address)) => address,
+        Some(IpAddr::V4(_)) => return std::future::pending().await,
+    };
+
+    loop {
+        match open((address, published.number).into(), Families::Ipv6) {
+            Ok(opened) => return opened,
+            Err(error) => trace!(port = %published, %error, "failed to listen on IPv6"),
+        }
+        tokio::time::sleep(BIND_RETRY_DELAY).await;
+    }
+}
+
 /// Binds a socket, and reports the error in the node's status until that succeeds.
 pub(super) async fn bind_with_retry<T>(
     shared: &Shared,
     published: PublishedPort,
     wanted: Option<IpAddr>,
-    open: fn(SocketAddr) -> io::Result<T>,
+    open: fn(SocketAddr, Families) -> io::Result<T>,
     on_attempt: impl Fn(Result<(), String>),
 ) -> T {
     let mut reported = false;
@@ -131,8 +158,9 @@ pub(super) fn listen_address(
 fn bind<T>(
     address: Option<IpAddr>,
     port: u16,
-    open: fn(SocketAddr) -> io::Result<T>,
+    open: fn(SocketAddr, Families) -> io::Result<T>,
 ) -> io::Result<T> {
+    let open = |address| open(address, Families::Both);
     if let Some(address) = address {
         return open(SocketAddr::new(address, port));
     }
@@ -148,19 +176,25 @@ fn bind<T>(
 }
 
 /// Opens a listening socket that is not registered with a runtime yet, or inherits that of the previous daemon.
-pub(super) fn open(address: SocketAddr) -> io::Result<(std::net::TcpListener, Kept)> {
-    systemd::inherit_or_open("tcp", address, || open_new(address))
+pub(super) fn open(
+    address: SocketAddr,
+    families: Families,
+) -> io::Result<(std::net::TcpListener, Kept)> {
+    let kind = match families {
+        Families::Both => "tcp",
+        Families::Ipv6 => "tcp6",
+    };
+    systemd::inherit_or_open(kind, address, || open_new(address, families))
 }
 
-fn open_new(address: SocketAddr) -> io::Result<std::net::TcpListener> {
+fn open_new(address: SocketAddr, families: Families) -> io::Result<std::net::TcpListener> {
     let socket = match address {
         SocketAddr::V4(_) => TcpSocket::new_v4()?,
         SocketAddr::V6(_) => TcpSocket::new_v6()?,
     };
 
     if address.ip() == Ipv6Addr::UNSPECIFIED {
-        // One socket serves both families, whatever `net.ipv6.bindv6only` says.
-        rustix::net::sockopt::set_ipv6_v6only(&socket, false)?;
+        rustix::net::sockopt::set_ipv6_v6only(&socket, families == Families::Ipv6)?;
     }
     // Connections of an earlier listener may still be in TIME_WAIT, and would make the bind fail.
     socket.set_reuseaddr(true)?;
@@ -237,8 +271,10 @@ mod tests {
 
     #[tokio::test]
     async fn accepted_connections_are_set_up_as_the_listener_is() {
-        let listener =
-            TcpListener::from_std(open_new((Ipv4Addr::LOCALHOST, 0).into()).unwrap()).unwrap();
+        let listener = TcpListener::from_std(
+            open_new((Ipv4Addr::LOCALHOST, 0).into(), Families::Both).unwrap(),
+        )
+        .unwrap();
         let _client = TcpStream::connect(listener.local_addr().unwrap())
             .await
             .unwrap();

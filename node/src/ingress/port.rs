@@ -11,6 +11,7 @@ use rand::rngs::StdRng;
 use shoal_control::network::flows;
 use shoal_control::network::load_balancer::Balancer;
 use shoal_control::network::routes::{Backend, Route};
+use shoal_network::port_socket::Families;
 use shoal_protocol::spec::{ProxyVersion, PublishedPort};
 use shoal_protocol::{NodeId, TaskId, Time};
 use tokio::sync::Notify;
@@ -23,6 +24,7 @@ pub(super) struct Port {
     pub(super) published: PublishedPort,
     /// Listen address that the service requests; `None` if the node decides.
     pub(super) address: Option<IpAddr>,
+    pub(super) families: Families,
     pub(super) metrics: PortMetrics,
     here: NodeId,
     state: Mutex<State>,
@@ -61,13 +63,19 @@ pub(super) struct FirstByteWait {
 }
 
 impl Port {
-    pub(super) fn new(published: PublishedPort, route: Route, config: &IngressConfig) -> Self {
+    pub(super) fn new(
+        published: PublishedPort,
+        route: Route,
+        families: Families,
+        config: &IngressConfig,
+    ) -> Self {
         let rng = StdRng::seed_from_u64(config.seed ^ u64::from(published.number));
         let metrics = config.metrics.port(published);
         let counts = metrics.backends(&route.backends);
         Self {
             published,
             address: route.settings.address,
+            families,
             metrics,
             here: config.node,
             state: Mutex::new(State {

@@ -1,19 +1,18 @@
 //! Relays bytes between two streams until both directions have ended.
 
 use std::io;
-use std::net::SocketAddr;
-use std::os::fd::AsFd;
+use std::net::{SocketAddr, SocketAddrV4};
+use std::os::fd::{AsFd, OwnedFd};
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::FutureExt;
-use nix::sys::socket::setsockopt;
-use nix::sys::socket::sockopt::IpTransparent;
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::io::Errno;
 use rustix::net::sockopt::set_tcp_cork;
 use rustix::net::{AddressFamily, SocketFlags, SocketType};
+use shoal_network::return_path;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, Interest};
 use tokio::net::TcpStream;
 use tokio::net::tcp::{ReadHalf, WriteHalf};
@@ -35,26 +34,49 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of unanswered probes after which the connection is considered gone.
 const KEEPALIVE_PROBES: u32 = 6;
 
+/// A local task to connect to.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Target {
+    pub(super) address: SocketAddr,
+    /// The address that the task sees; `None` for one of this machine's own.
+    pub(super) source: Option<SocketAddrV4>,
+}
+
+impl From<SocketAddr> for Target {
+    fn from(address: SocketAddr) -> Self {
+        Self {
+            address,
+            source: None,
+        }
+    }
+}
+
+impl Target {
+    /// Creates a socket that has the source address, and is not connected yet.
+    pub(super) fn socket(&self, kind: SocketType) -> io::Result<OwnedFd> {
+        let family = match self.address {
+            SocketAddr::V4(_) => AddressFamily::INET,
+            SocketAddr::V6(_) => AddressFamily::INET6,
+        };
+        let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
+        let socket = rustix::net::socket_with(family, kind, flags, None)?;
+
+        if let Some(source) = self.source {
+            return_path::bind(&socket, source)?;
+        }
+        Ok(socket)
+    }
+}
+
 /// Connects to a task and sets the socket options.
 ///
 /// A local task usually accepts during the `connect` call itself. The socket is therefore polled immediately, and most
 /// connections need neither the runtime's reactor nor a timer.
-///
-/// `source` is the address that the task sees; `None` for one of this machine's own.
-pub(super) async fn dial(address: SocketAddr, source: Option<SocketAddr>) -> io::Result<TcpStream> {
-    let family = if address.is_ipv4() {
-        AddressFamily::INET
-    } else {
-        AddressFamily::INET6
-    };
-    let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
-    let socket = rustix::net::socket_with(family, SocketType::STREAM, flags, None)?;
+pub(super) async fn dial(target: Target) -> io::Result<TcpStream> {
+    let socket = target.socket(SocketType::STREAM)?;
     set_socket_options(&socket);
-    if let Some(source) = source {
-        bind_transparent(&socket, source)?;
-    }
 
-    let is_connected = match rustix::net::connect(&socket, &address) {
+    let is_connected = match rustix::net::connect(&socket, &target.address) {
         Ok(()) => true,
         Err(Errno::INPROGRESS) => is_writable(&socket),
         Err(error) => return Err(error.into()),
@@ -67,18 +89,6 @@ pub(super) async fn dial(address: SocketAddr, source: Option<SocketAddr>) -> io:
         }
     }
     Ok(stream)
-}
-
-/// Binds a socket to a client's address (`IP_TRANSPARENT`), so that the task sees that address. The driver routes the
-/// replies back to this host. Another port is used if the client's is already in use here.
-pub(super) fn bind_transparent(socket: &impl AsFd, client: SocketAddr) -> io::Result<()> {
-    setsockopt(socket, IpTransparent, &true)?;
-    // An earlier connection or flow of the client may still have its port.
-    rustix::net::sockopt::set_socket_reuseaddr(socket, true)?;
-    match rustix::net::bind(socket, &client) {
-        Err(Errno::ADDRINUSE) => Ok(rustix::net::bind(socket, &SocketAddr::new(client.ip(), 0))?),
-        other => Ok(other?),
-    }
 }
 
 /// Returns true if a socket is writable now and has no error.

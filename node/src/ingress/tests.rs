@@ -66,7 +66,7 @@ pub(super) fn config(node: NodeId, connections_max: usize) -> IngressConfig {
         metrics: Arc::default(),
         forwarders: Forwarders::on_current_runtime(),
         links: Handle::current(),
-        transparent_subnet: None,
+        return_path: ReturnPath::default(),
         proxy_log_flags: Vec::new(),
     }
 }
@@ -269,7 +269,7 @@ async fn a_tunnel_reaches_only_published_ports_of_local_tasks() {
         let (mut near_end, far_end) = tokio::io::duplex(1024);
         let far = far.clone();
         tokio::spawn(async move { far.serve_tunnel(far_end, std::future::pending()).await });
-        let got = match tunnel::request(&mut near_end, TaskId(id), container_port).await {
+        let got = match tunnel::request(&mut near_end, TaskId(id), container_port, None).await {
             Ok(()) => None,
             Err(TunnelError::Refused(refusal)) => Some(refusal),
             Err(error) => panic!("{error}"),
@@ -289,7 +289,7 @@ async fn a_tunnel_to_a_dead_task_is_refused() {
     task.kill().await;
     let (mut near_end, far_end) = tokio::io::duplex(1024);
     tokio::spawn(async move { far.serve_tunnel(far_end, std::future::pending()).await });
-    let result = tunnel::request(&mut near_end, TaskId(1), address.port()).await;
+    let result = tunnel::request(&mut near_end, TaskId(1), address.port(), None).await;
     assert!(
         matches!(result, Err(TunnelError::Refused(tunnel::Refusal::Refused))),
         "{result:?}"
@@ -816,12 +816,15 @@ async fn a_host_port_leads_to_the_local_task_alone() {
     let task = EchoTask::start(b'a').await;
     let port = reserve_port();
     let ingress = ingress();
-    ingress.apply(BTreeMap::new(), BTreeMap::from([(tcp(port), task.address)]));
+    ingress.apply(
+        BTreeMap::new(),
+        BTreeMap::from([(tcp(port), task.address.into())]),
+    );
     wait_for("host port", || async { connect(port).await.is_ok() }).await;
     let (mut near_end, far_end) = tokio::io::duplex(1024);
     let far = ingress.clone();
     tokio::spawn(async move { far.serve_tunnel(far_end, std::future::pending()).await });
-    let result = tunnel::request(&mut near_end, TaskId::default(), task.address.port()).await;
+    let result = tunnel::request(&mut near_end, TaskId::default(), task.address.port(), None).await;
     assert!(matches!(
         result,
         Err(TunnelError::Refused(tunnel::Refusal::NoSuchTask))

@@ -5,17 +5,16 @@
 //! another backend. Both messages are `protocol::codec` frames with a two-byte length prefix.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::IpAddr;
 use std::time::Duration;
 
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use shoal_protocol::TaskId;
 use shoal_protocol::codec::{self, CodecError};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::timeout;
 
-use super::relay;
+use super::relay::{self, Target};
 use crate::connection_tracker::Connection;
 
 /// Maximum size of a message in bytes. Longer ones are refused without reading them.
@@ -27,12 +26,23 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for connecting to the task, after which the near node gets [`Refusal::TimedOut`].
 const TASK_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The first message, from the near node.
+/// The first message, from the near node. The address of the client follows in the same frame, if the task is to see
+/// it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Request {
+pub(crate) struct Destination {
     task: TaskId,
     /// Port inside the container.
     port: u16,
+}
+
+/// What the near node asks for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Request {
+    pub(super) task: TaskId,
+    /// Port inside the container.
+    pub(super) port: u16,
+    /// The address that the task is to see; `None` for that of the far node.
+    pub(super) client: Option<IpAddr>,
 }
 
 /// The second message, from the far node.
@@ -77,33 +87,44 @@ pub enum TunnelError {
 }
 
 /// Asks the far node to connect `stream` to a task. The stream is connected once this returns without an error.
-pub async fn request<S>(stream: &mut S, task: TaskId, port: u16) -> Result<(), TunnelError>
+/// The task sees the address of `client`, or without one that of its own node.
+pub async fn request<S>(
+    stream: &mut S,
+    task: TaskId,
+    port: u16,
+    client: Option<IpAddr>,
+) -> Result<(), TunnelError>
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    send(stream, &Request { task, port }).await?;
-    match receive(stream).await? {
+    let destination = Destination { task, port };
+    match client {
+        Some(client) => send(stream, &(destination, client)).await?,
+        None => send(stream, &destination).await?,
+    }
+
+    match codec::decode_lenient(&receive(stream).await?)? {
         Reply::Connected => Ok(()),
         Reply::NotConnected(refusal) => Err(TunnelError::Refused(refusal)),
     }
 }
 
-/// Serves a tunnel on the far node until it ends, its task exits, or `gone` completes. `resolve` returns the address of
+/// Serves a tunnel on the far node until it ends, its task exits, or `gone` completes. `resolve` finds
 /// a local task that publishes the container port, and counts a connection to it.
-pub async fn serve_tunnel<S>(
+pub(super) async fn serve_tunnel<S>(
     mut stream: S,
-    resolve: impl Fn(TaskId, u16) -> Result<(SocketAddr, Connection), Refusal>,
+    resolve: impl Fn(Request) -> Result<(Target, Connection), Refusal>,
     gone: impl Future<Output = ()>,
 ) -> Result<(), TunnelError>
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    let (address, connection) = match read_request(&mut stream, resolve).await? {
+    let (target, connection) = match resolve(read_request(&mut stream).await?) {
         Ok(resolved) => resolved,
         Err(refusal) => return refuse(&mut stream, refusal).await,
     };
 
-    let task = match timeout(TASK_CONNECT_TIMEOUT, relay::dial(address, None)).await {
+    let task = match timeout(TASK_CONNECT_TIMEOUT, relay::dial(target)).await {
         Err(_) => return refuse(&mut stream, Refusal::TimedOut).await,
         Ok(Err(_)) => return refuse(&mut stream, Refusal::Refused).await,
         Ok(Ok(task)) => task,
@@ -117,15 +138,18 @@ where
     Ok(())
 }
 
-/// Reads the near node's request and passes it to `resolve`.
-pub(super) async fn read_request<S: AsyncRead + Unpin, T>(
+/// Reads the near node's request.
+pub(super) async fn read_request<S: AsyncRead + Unpin>(
     stream: &mut S,
-    resolve: impl Fn(TaskId, u16) -> T,
-) -> Result<T, TunnelError> {
-    let request: Request = timeout(REQUEST_TIMEOUT, receive(stream))
+) -> Result<Request, TunnelError> {
+    let frame = timeout(REQUEST_TIMEOUT, receive(stream))
         .await
         .map_err(|_| TunnelError::TimedOut)??;
-    Ok(resolve(request.task, request.port))
+
+    let Destination { task, port } = codec::decode_lenient(&frame)?;
+    let with_client = codec::decode_lenient::<(Destination, IpAddr)>(&frame);
+    let client = with_client.ok().map(|(_, client)| client);
+    Ok(Request { task, port, client })
 }
 
 /// Tells the near node that the task was reached.
@@ -165,23 +189,22 @@ async fn send<S: AsyncWrite + Unpin>(stream: &mut S, message: &impl Serialize) -
     stream.flush().await
 }
 
-async fn receive<S: AsyncRead + Unpin, T: DeserializeOwned>(
-    stream: &mut S,
-) -> Result<T, TunnelError> {
+/// Reads one frame.
+async fn receive<S: AsyncRead + Unpin>(stream: &mut S) -> Result<Vec<u8>, TunnelError> {
     let length = usize::from(stream.read_u16().await?);
     if length > MESSAGE_BYTES_MAX {
         return Err(CodecError::TooLarge { bytes: length }.into());
     }
     let mut frame = vec![0; length];
     stream.read_exact(&mut frame).await?;
-    Ok(codec::decode_lenient(&frame)?)
+    Ok(frame)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn nowhere(_task: TaskId, _port: u16) -> Result<(SocketAddr, Connection), Refusal> {
+    fn nowhere(_request: Request) -> Result<(Target, Connection), Refusal> {
         Err(Refusal::NoSuchTask)
     }
 
@@ -202,6 +225,23 @@ mod tests {
                 .map(ToString::to_string)
                 .unwrap_or_default();
             assert!(source.contains(want), "{bytes:?}: {error}: {source}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_request_carries_its_client_after_what_version_0_7_reads() {
+        let (task, port) = (TaskId(u128::MAX), u16::MAX);
+        for client in [None, "203.0.113.9".parse().ok(), "2001:db8::9".parse().ok()] {
+            let (mut near, mut far) = tokio::io::duplex(256);
+            for _ in 0..2 {
+                confirm(&mut far).await.unwrap();
+                request(&mut near, task, port, client).await.unwrap();
+            }
+
+            let read = read_request(&mut far).await.unwrap();
+            assert_eq!(read, Request { task, port, client });
+            let read = codec::decode_lenient(&receive(&mut far).await.unwrap());
+            assert_eq!(read.ok(), Some(Destination { task, port }));
         }
     }
 

@@ -152,6 +152,7 @@ impl NodeBackend {
         findings.local("setup", shells.driver.setup_failure());
         findings.local("containers", shells.driver.damage_warnings());
         findings.notes.extend(shells.driver.limitations());
+        findings.notes.extend(shells.return_path.limitation());
 
         // Only a node that may bootstrap a cluster by itself can have created a second one by mistake.
         if self.own.may_found {

@@ -387,7 +387,13 @@ impl Member {
                     timeout,
                 } => self.probe(node, address, request, timeout),
                 Action::MeasurePath { node, address } => self.measure_path(node, address),
-                Action::Overlay(plan) => self.shells.overlay.apply(*plan),
+                Action::Overlay(plan) => {
+                    let subnets = plan.networks.values().map(|network| network.subnet);
+                    self.shells
+                        .return_path
+                        .set_overlay_subnets(subnets.collect());
+                    self.shells.overlay.apply(*plan);
+                }
                 Action::Volumes(plan) => {
                     if let Some(moves) = &self.shells.moves {
                         moves.set_plan(*plan);

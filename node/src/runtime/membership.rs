@@ -19,7 +19,7 @@ use shoal_control::network::overlay::plan;
 use shoal_control::task::DriverReport;
 use shoal_identity::{IdentityError, Membership, NodeKey, PeerSecret, found_cluster};
 use shoal_network::overlay::{Overlay, PathSettings};
-use shoal_protocol::network::subnet::Subnet;
+use shoal_network::return_path::ReturnPath;
 use shoal_protocol::peer::catalog::HistoryReport;
 use shoal_protocol::record::{Key, Record};
 use shoal_protocol::value::{ClusterObject, NodeStatus, Value};
@@ -213,7 +213,8 @@ impl Daemon {
         );
         let renewer = Renewer::start(start.key, expires, self.disk.clone(), seed, now);
 
-        let ingress = self.start_ingress(node, seed, driver.transparent_subnet(), &transport);
+        let return_path = self.start_return_path().await?;
+        let ingress = self.start_ingress(node, seed, return_path.clone(), &transport);
         let (files, file_requests) = fetcher::start(node, transport.clone(), self.config.socket());
         let (reports, driver_reports) = mpsc::channel(EVENTS_MAX);
         let (sender, events) = mpsc::channel(EVENTS_MAX);
@@ -234,7 +235,7 @@ impl Daemon {
             voter_timeout: Duration::from_secs(self.config.voter_timeout),
             mesh_limit: self.config.mesh_limit,
             status: status.clone(),
-            serves_host_ports: !driver.publishes_host_ports(),
+            engine_ports: driver.engine_ports(),
             addresses: start.addresses,
             seed,
             faults: Faults::default(),
@@ -266,7 +267,7 @@ impl Daemon {
             shells: Shells::new(
                 node,
                 driver,
-                overlay,
+                (overlay, return_path),
                 transport.clone(),
                 &renewer,
                 sender.clone(),
@@ -470,11 +471,20 @@ impl Daemon {
         Ok(LinkState::start(config, transport.clone(), self.metrics.links.clone()).await?)
     }
 
+    /// Sets up the routing that lets tasks see their clients' addresses. Simulated containers need none.
+    async fn start_return_path(&self) -> anyhow::Result<ReturnPath> {
+        if self.config.driver == DriverChoice::Fake {
+            return Ok(ReturnPath::default());
+        }
+        let started = ReturnPath::start().await;
+        started.context("failed to set up the routing for published ports")
+    }
+
     fn start_ingress(
         &self,
         node: NodeId,
         seed: u64,
-        containers: Option<Subnet>,
+        return_path: ReturnPath,
         transport: &TransportHandle,
     ) -> IngressHandle {
         let config = IngressConfig {
@@ -488,7 +498,7 @@ impl Daemon {
             metrics: self.metrics.ingress.clone(),
             forwarders: self.forwarders.clone(),
             links: self.links.runtime().clone(),
-            transparent_subnet: containers,
+            return_path,
             proxy_log_flags: self.config.log_flags(),
         };
         Ingress::spawn(config, Arc::new(TransportTunnels(transport.clone())))

@@ -11,6 +11,7 @@ use futures::future::join_all;
 use shoal_containers::driver::Driver;
 use shoal_control::core::Event;
 use shoal_network::overlay::{Links, Outgoing, Overlay};
+use shoal_network::return_path::ReturnPath;
 use shoal_protocol::{NodeId, TaskId, WallTime};
 use shoal_volumes::moves::Moves;
 use shoal_volumes::standby::Standby;
@@ -38,6 +39,8 @@ pub struct Shells {
     pub driver: Arc<dyn Driver>,
     /// This node's part of the cluster's networks.
     pub overlay: Overlay,
+    /// The routing that lets tasks see the addresses of their clients.
+    pub return_path: ReturnPath,
     /// The transport, for requests to other nodes.
     pub transport: TransportHandle,
     /// The store of this node.
@@ -58,7 +61,7 @@ impl Shells {
     pub(super) fn new(
         node: NodeId,
         driver: Arc<dyn Driver>,
-        overlay: Overlay,
+        (overlay, return_path): (Overlay, ReturnPath),
         transport: TransportHandle,
         renewer: &Renewer,
         events: mpsc::Sender<Event>,
@@ -70,6 +73,7 @@ impl Shells {
             node,
             driver,
             overlay,
+            return_path,
             transport,
             disk: renewer.disk.clone(),
             certificate: renewer.expires(),

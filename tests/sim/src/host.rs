@@ -10,6 +10,7 @@ use shoal_control::core::{Action, Boot, Control, Event, LostChanges, Notice, Per
 use shoal_control::lease;
 use shoal_control::network::http::table::HttpTable;
 use shoal_control::network::overlay;
+use shoal_control::network::routes::EnginePorts;
 use shoal_control::network::routes::RouteTable;
 use shoal_control::state::store::Store;
 use shoal_control::task::{ContainerPlan, FoundContainer};
@@ -210,7 +211,7 @@ impl Host {
             voter_timeout: VOTER_TIMEOUT,
             mesh_limit: options.mesh_limit,
             status: self.storage.report(status),
-            serves_host_ports: false,
+            engine_ports: EnginePorts::All,
             addresses: BTreeMap::new(),
             seed,
             faults: options.faults,

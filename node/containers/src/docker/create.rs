@@ -2,6 +2,7 @@
 //! `POST /containers/create`.
 
 use std::collections::HashMap;
+use std::net::Ipv4Addr;
 
 use bollard::models::{
     ContainerCreateBody, DeviceMapping, DeviceRequest, HealthConfig, HostConfig,
@@ -24,9 +25,18 @@ const SUBPATH_SINCE: (usize, usize) = (1, 45);
 const LOG_FILE_SIZE: &str = "10m";
 const LOG_FILES: &str = "3";
 
-/// Converts a plan. `leaves_bridge` is true if the container will be connected only to the cluster's networks.
-pub(super) fn body(plan: &ContainerPlan, leaves_bridge: bool) -> ContainerCreateBody {
-    let ports = host_ports(plan);
+/// Converts a plan. `leaves_bridge` is true if the container will be connected only to the cluster's networks,
+/// in which the engine opens no ports. It opens those of other containers on `port_address`.
+pub(super) fn body(
+    plan: &ContainerPlan,
+    leaves_bridge: bool,
+    port_address: Option<Ipv4Addr>,
+) -> ContainerCreateBody {
+    let ports = if leaves_bridge {
+        Vec::new()
+    } else {
+        host_ports(plan)
+    };
     let hostname = match plan.network {
         NodeNetwork::Host => non_empty(&plan.spec.hostname),
         NodeNetwork::Bridge | NodeNetwork::None => Some(hostname_or_task_id(plan)),
@@ -55,7 +65,10 @@ pub(super) fn body(plan: &ContainerPlan, leaves_bridge: bool) -> ContainerCreate
         stop_timeout: Some(i64::try_from(grace_secs(plan)).unwrap_or(i64::MAX)),
         healthcheck: plan.spec.healthcheck.as_ref().map(health_config),
         exposed_ports: Some(ports.iter().map(|(target, _)| target.clone()).collect()),
-        host_config: Some(host_config(plan, &ports, leaves_bridge)),
+        host_config: Some(HostConfig {
+            port_bindings: Some(port_bindings(&ports, port_address)),
+            ..host_config(plan, leaves_bridge)
+        }),
         ..ContainerCreateBody::default()
     }
 }
@@ -91,11 +104,7 @@ fn hostname_or_task_id(plan: &ContainerPlan) -> String {
     non_empty(&plan.spec.hostname).unwrap_or_else(|| plan.task.short())
 }
 
-fn host_config(
-    plan: &ContainerPlan,
-    ports: &[(String, String)],
-    leaves_bridge: bool,
-) -> HostConfig {
+fn host_config(plan: &ContainerPlan, leaves_bridge: bool) -> HostConfig {
     let settings = &plan.spec;
     let dns = dns(plan);
 
@@ -119,7 +128,6 @@ fn host_config(
         memory: limit(plan.limits.memory_bytes),
         pids_limit: limit(plan.limits.pids),
         readonly_rootfs: Some(plan.spec.read_only),
-        port_bindings: Some(port_bindings(ports)),
         mounts: Some(mounts),
         tmpfs: Some(tmpfs),
         privileged: Some(settings.privileged),
@@ -147,11 +155,14 @@ fn host_config(
 }
 
 /// Groups the published ports by their target.
-fn port_bindings(ports: &[(String, String)]) -> HashMap<String, Option<Vec<PortBinding>>> {
+fn port_bindings(
+    ports: &[(String, String)],
+    address: Option<Ipv4Addr>,
+) -> HashMap<String, Option<Vec<PortBinding>>> {
     let mut bindings: HashMap<String, Option<Vec<PortBinding>>> = HashMap::new();
     for (target, published) in ports {
         let binding = PortBinding {
-            host_ip: None,
+            host_ip: address.map(|address| address.to_string()),
             host_port: Some(published.clone()),
         };
         bindings

@@ -2,8 +2,8 @@
 //! them only to their overlay networks, so their first interface is always in one of those.
 //!
 //! A container's address on the node's bridge is stored in a label, so a restarted daemon finds it again. Two kinds of
-//! containers stay on the engine's own bridge instead: those with host-mode ports, which the engine publishes there,
-//! and those in a bridge that an earlier version created.
+//! containers stay on the engine's own bridge instead, unless all their networks are internal: those with host-mode
+//! ports, which the engine publishes there, and those in a bridge that an earlier version created.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use bollard::models::{ContainerInspectResponse, ContainerSummary};
 use parking_lot::{Mutex, MutexGuard};
+use shoal_control::network::overlay::Attachment;
 use shoal_control::task::ContainerPlan;
 use shoal_control::task::plan::LABEL_TASK;
 use shoal_network::overlay::Egress;
@@ -61,7 +62,7 @@ impl DockerDriver {
 
     async fn open_node_bridge(&self) -> Result<NodeBridge, DriverError> {
         let config = &self.config;
-        let network = Network::open(&config.data_dir, config.node, config.container_pool, false)
+        let network = Network::open(&config.data_dir, config.node, config.container_pool)
             .await
             .map_err(|error| io_failed("failed to create the containers' network", error))?;
         let network = Arc::new(network);
@@ -94,19 +95,14 @@ impl DockerDriver {
         plan: &ContainerPlan,
         networks: &[EngineNetwork],
     ) -> Result<Option<Egress>, DriverError> {
-        let attachments = plan.attachments.iter().zip(networks);
-        let is_legacy = attachments
-            .clone()
-            .any(|(attachment, network)| !attachment.is_internal && !network.has_egress);
-        if is_legacy || !plan.host_ports.is_empty() {
-            return Ok(None);
-        }
-
-        // The engine routes through the network whose name sorts first.
-        let routed = attachments
-            .filter(|(_, network)| network.has_egress)
-            .min_by_key(|(_, network)| &network.name);
-        let Some((attachment, _)) = routed else {
+        let attachment = if plan.has_only_internal_networks() {
+            // The ingress reaches the published ports through the router, which lets no connection out.
+            let has_way_in = !plan.is_isolated && self.config.overlay.has_router_egress();
+            plan.attachments.first().filter(|_| has_way_in)
+        } else {
+            routed_attachment(plan, networks)
+        };
+        let Some(attachment) = attachment else {
             return Ok(None);
         };
 
@@ -134,6 +130,25 @@ impl DockerDriver {
         let bridge = self.node_bridge().await?;
         Ok(Some(bridge.network.egress(outside, inside)))
     }
+}
+
+/// Returns the attachment through which a container reaches the outside; `None` if it uses the engine's bridge.
+fn routed_attachment<'a>(
+    plan: &'a ContainerPlan,
+    networks: &[EngineNetwork],
+) -> Option<&'a Attachment> {
+    let attachments = plan.attachments.iter().zip(networks);
+    let is_legacy = attachments
+        .clone()
+        .any(|(attachment, network)| !attachment.is_internal && !network.has_egress);
+    if is_legacy || !plan.host_ports.is_empty() {
+        return None;
+    }
+
+    // The engine routes through the network whose name sorts first.
+    let routed = attachments.filter(|(_, network)| network.has_egress);
+    let (attachment, _) = routed.min_by_key(|(_, network)| &network.name)?;
+    Some(attachment)
 }
 
 pub(super) fn io_failed(what: &str, error: io::Error) -> DriverError {

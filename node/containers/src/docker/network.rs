@@ -5,7 +5,9 @@
 use std::collections::HashMap;
 use std::fs::File;
 use std::io;
+use std::net::Ipv4Addr;
 
+use bollard::Docker;
 use bollard::errors::Error;
 use bollard::models::{
     ContainerInspectResponse, EndpointIpamConfig, EndpointSettings, Ipam, IpamConfig, Network,
@@ -27,6 +29,9 @@ use super::isolation::isolate;
 use super::{DockerDriver, HOST_DEFAULT, failed, message, status};
 use crate::driver::DriverError;
 use crate::embedded::network::ipv6::keep_router_advertisements;
+
+/// The option of the engine's default bridge that shows its setting `ip`, the address of published ports.
+const OPTION_PORT_ADDRESS: &str = "com.docker.network.bridge.host_binding_ipv4";
 
 impl DockerDriver {
     /// Returns the engine's networks for a container.
@@ -385,6 +390,26 @@ impl DockerDriver {
             }
         }
     }
+}
+
+/// Returns the address on which the engine has to open ports in host mode; `None` if its operator has chosen one.
+///
+/// By default the engine also listens on IPv6, with a proxy through which every client seems to come from the bridge's
+/// private address. So it gets only IPv4, and the ingress serves IPv6.
+pub(super) async fn port_address(docker: &Docker) -> Result<Option<Ipv4Addr>, DriverError> {
+    let options = match docker
+        .inspect_network(NodeNetwork::Bridge.name(), None)
+        .await
+    {
+        Ok(bridge) => bridge.options.unwrap_or_default(),
+        Err(error) if status(&error) == Some(404) => HashMap::new(),
+        Err(error) => return Err(failed("failed to inspect a network", error)),
+    };
+
+    let is_default = options
+        .get(OPTION_PORT_ADDRESS)
+        .is_none_or(|address| address.parse() == Ok(Ipv4Addr::UNSPECIFIED));
+    Ok(is_default.then_some(Ipv4Addr::UNSPECIFIED))
 }
 
 /// Returns the endpoint settings that give a container its addresses in a network.

@@ -11,13 +11,13 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
+use shoal_control::network::routes::EnginePorts;
 use shoal_control::storage::images::{GcPolicy, Wanted};
 use shoal_control::task::health::HealthStatus;
 use shoal_control::task::{ContainerPlan, FoundContainer, Running};
 use shoal_protocol::TaskId;
 use shoal_protocol::credentials::registry_auth::RegistryAuth;
 use shoal_protocol::docker_api::ContainerStats;
-use shoal_protocol::network::subnet::Subnet;
 use shoal_protocol::spec::Mount;
 use tokio::io::AsyncRead;
 use tracing::{Instrument, field};
@@ -222,8 +222,8 @@ impl Driver for InstrumentedDriver {
         self.driver.engine()
     }
 
-    fn publishes_host_ports(&self) -> bool {
-        self.driver.publishes_host_ports()
+    fn engine_ports(&self) -> EnginePorts {
+        self.driver.engine_ports()
     }
 
     async fn cdi_directories(&self) -> Result<Vec<PathBuf>, DriverError> {
@@ -232,10 +232,6 @@ impl Driver for InstrumentedDriver {
 
     fn has_exited(&self, task: TaskId) -> bool {
         self.driver.has_exited(task)
-    }
-
-    fn transparent_subnet(&self) -> Option<Subnet> {
-        self.driver.transparent_subnet()
     }
 
     fn host_problem(&self) -> Option<String> {

@@ -10,7 +10,6 @@ use std::io;
 use std::net::Ipv4Addr;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use rtnetlink::packet_route::AddressFamily;
@@ -64,10 +63,6 @@ pub struct Network {
     /// The state of those rules. Locked while they are changed.
     rules: Mutex<nat::Rules>,
     ipv6: parking_lot::Mutex<ipv6::Ipv6Forwarding>,
-    /// True if the ingress opens the ports in host mode.
-    has_host_ports: bool,
-    /// True if the replies of containers to transparent sockets are delivered locally.
-    is_transparent: AtomicBool,
 }
 
 impl Drop for Network {
@@ -77,14 +72,8 @@ impl Drop for Network {
 }
 
 impl Network {
-    /// Creates the bridge, or adopts the one that an earlier daemon of this node created. `has_host_ports` is true if
-    /// the ingress serves the ports in host mode, for which it needs transparent proxying.
-    pub async fn open(
-        data_dir: &Path,
-        node: NodeId,
-        pool: Subnet,
-        has_host_ports: bool,
-    ) -> io::Result<Self> {
+    /// Creates the bridge, or adopts the one that an earlier daemon of this node created.
+    pub async fn open(data_dir: &Path, node: NodeId, pool: Subnet) -> io::Result<Self> {
         let (connection, handle, _) = rtnetlink::new_connection()?;
         let connection = tokio::spawn(connection).abort_handle();
         let mut network = Self {
@@ -96,8 +85,6 @@ impl Network {
             egress: Default::default(),
             rules: Mutex::default(),
             ipv6: Default::default(),
-            has_host_ports,
-            is_transparent: AtomicBool::new(false),
         };
 
         let path = data_dir.join("network.json");
@@ -144,13 +131,6 @@ impl Network {
     /// Returns the node's subnet for containers.
     pub fn subnet(&self) -> Subnet {
         self.subnet
-    }
-
-    /// Returns the containers' subnet if transparent proxying to it works: see [`nat`].
-    pub fn transparent_subnet(&self) -> Option<Subnet> {
-        self.is_transparent
-            .load(Ordering::Relaxed)
-            .then_some(self.subnet)
     }
 
     /// Returns the reason why containers cannot reach other networks; `None` if they can.
@@ -299,16 +279,6 @@ impl Network {
             tracing::warn!(%error, "failed to remove nftables rules");
         }
 
-        // All nodes on a host share the return route, so the last one removes it.
-        let links = self.links().await?;
-        let has_other_nodes = links
-            .iter()
-            .filter_map(name_of_link)
-            .any(|name| is_other_bridge(name, self.node));
-        if !has_other_nodes {
-            self.remove_return_route().await;
-        }
-
         delete_link(&self.handle, &bridge_name(self.node)).await
     }
 
@@ -402,11 +372,6 @@ impl Network {
 
 fn bridge_name(node: NodeId) -> String {
     format!("{BRIDGE_PREFIX}{}", &node.to_string()[..8])
-}
-
-/// Reports whether an interface is the bridge of another node on this machine.
-fn is_other_bridge(name: &str, node: NodeId) -> bool {
-    name.starts_with(BRIDGE_PREFIX) && !name.starts_with(&bridge_name(node))
 }
 
 fn table_name(node: NodeId) -> String {

@@ -12,6 +12,7 @@ use shoal_protocol::{ClusterId, NodeId};
 
 use crate::faults::Faults;
 use crate::lease;
+use crate::network::routes::EnginePorts;
 use crate::state::stale_state::lineage_switch::LostChanges;
 
 /// The input of [`super::Control::new`].
@@ -42,8 +43,8 @@ pub struct Boot {
     pub mesh_limit: usize,
     /// The status that this node reports of itself.
     pub status: NodeStatus,
-    /// True if shoal forwards the host-mode ports of tasks, false if the container engine does.
-    pub serves_host_ports: bool,
+    /// What the engine opens of the ports that tasks publish in host mode.
+    pub engine_ports: EnginePorts,
     /// The addresses at which members were last reached.
     pub addresses: BTreeMap<NodeId, BTreeSet<SocketAddr>>,
     /// Seed for everything random, such as new IDs and choices between equal options.

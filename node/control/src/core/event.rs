@@ -20,7 +20,7 @@ use crate::membership::view::{PathSample, ProbeOutcome};
 use crate::network::http::table::HttpTable;
 use crate::network::overlay::Attachment;
 use crate::network::overlay::standalone::Standalone;
-use crate::network::routes::RouteTable;
+use crate::network::routes::{HostPort, RouteTable};
 use crate::state::stale_state::lineage_switch::LostChanges;
 use crate::task::{DriverCall, DriverReport, FoundContainer};
 
@@ -243,7 +243,7 @@ pub enum Action {
         /// Ports that are published on every node.
         ingress: RouteTable,
         /// Ports that tasks publish on this node only.
-        host: BTreeMap<PublishedPort, SocketAddr>,
+        host: BTreeMap<PublishedPort, HostPort>,
     },
     /// Serve HTTP routes according to this table. It replaces the previous one.
     HttpRoutes(Arc<HttpTable>),

@@ -12,6 +12,7 @@ use super::boot::Boot;
 use super::event::{Action, Event, PersistBatch, RequestId};
 use super::{Control, bootstrap};
 use crate::faults::Faults;
+use crate::network::routes::EnginePorts;
 
 /// The node whose decisions are tested.
 pub(super) const ME: NodeId = NodeId(1);
@@ -39,7 +40,7 @@ pub(super) fn boot(status: NodeStatus) -> Boot {
         voter_timeout: std::time::Duration::from_secs(30),
         mesh_limit: crate::membership::topology::MESH_LIMIT_DEFAULT,
         status,
-        serves_host_ports: false,
+        engine_ports: EnginePorts::All,
         addresses: BTreeMap::new(),
         seed: 1,
         faults: Faults::default(),

@@ -4,7 +4,7 @@
 //! accordingly.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -36,6 +36,35 @@ pub struct Route {
     pub backends: BTreeMap<TaskId, Backend>,
     /// True if there will be backends soon, because tasks are starting or being replaced. Clients wait for them.
     pub expects_backends: bool,
+}
+
+/// A port that a task publishes on its own node only, and that the ingress serves.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct HostPort {
+    /// Address and port of the task.
+    pub target: SocketAddr,
+    /// True if the engine serves the port's IPv4 clients.
+    pub is_ipv6_only: bool,
+}
+
+impl From<SocketAddr> for HostPort {
+    fn from(target: SocketAddr) -> Self {
+        Self {
+            target,
+            is_ipv6_only: false,
+        }
+    }
+}
+
+/// What a node's engine opens of the ports in host mode. It opens none for a task that has only internal networks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum EnginePorts {
+    /// Nothing.
+    None,
+    /// The ports for IPv4 clients.
+    Ipv4,
+    /// The ports for all clients.
+    All,
 }
 
 /// A task behind a published port.

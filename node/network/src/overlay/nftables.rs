@@ -6,6 +6,8 @@
 //! itself, and their conntrack entries must be deleted once there is a task. The router's own packets to other nodes
 //! use a local container's address as their source, because all routers share the gateway address.
 //!
+//! An internal network has a way in for published ports, but no connection leaves it.
+//!
 //! For a service's own tasks, a virtual address without a healthy task routes back to the sender, for health checks.
 //!
 //! IPv6 has its own table with the same rules, for the IPv6 addresses that correspond to the IPv4 ones.
@@ -26,12 +28,13 @@ use super::egress::{self, EGRESS_MARK, Egress};
 use super::tun;
 
 /// The sets and maps of the table, with their declarations. All data that changes is in them.
-const SETS: [(&str, &str); 11] = [
+const SETS: [(&str, &str); 12] = [
     (
         "same",
         "set same { type ipv4_addr . ipv4_addr; flags interval;",
     ),
     ("own", "map own { type ipv4_addr . ipv4_addr : ipv4_addr;"),
+    ("internal", "set internal { type ipv4_addr; flags interval;"),
     ("gone", "set gone { type ipv4_addr;"),
     ("marks", "map marks { type ipv4_addr : mark;"),
     ("gateways", "map gateways { type ipv4_addr : ipv4_addr;"),
@@ -141,13 +144,12 @@ fn format_address(address: Ipv4Addr, ipv6: Option<Ipv6Subnet>) -> String {
     }
 }
 
-/// Returns the set element that allows traffic within a subnet.
-fn same_subnet(subnet: Subnet, ipv6: Option<Ipv6Subnet>) -> String {
-    let block = match ipv6 {
+/// Formats a subnet or, if `ipv6` is given, the corresponding subnet in that IPv6 block.
+fn format_subnet(subnet: Subnet, ipv6: Option<Ipv6Subnet>) -> String {
+    match ipv6 {
         Some(ipv6) => ipv6.map_subnet(subnet).to_string(),
         None => subnet.to_string(),
-    };
-    format!("{block} . {block}")
+    }
 }
 
 impl Table {
@@ -167,7 +169,9 @@ impl Table {
         ipv6: Option<Ipv6Subnet>,
     ) {
         let subnet = network.subnet;
-        self.extend("same", [same_subnet(subnet, ipv6)]);
+        let block = format_subnet(subnet, ipv6);
+        self.extend("same", [format!("{block} . {block}")]);
+        self.extend("internal", network.is_internal.then_some(block));
 
         let gateway = format_address(network.gateway, ipv6);
         let local: Vec<String> = network
@@ -286,7 +290,8 @@ impl Table {
              ct state established,related accept;\n\
              ct state new ct mark set ip daddr map @marks;\n\
              ip saddr . ip daddr @same accept;\n\
-             iifname \"{machine}\" ct status dnat accept; \
+             iifname \"{machine}\" ct status dnat accept;\n\
+             ip saddr @internal meta l4proto tcp reject with tcp reset; ip saddr @internal drop;\n\
              oifname \"{machine}\" meta mark {EGRESS_MARK} accept; drop; }}\n\
              chain input {{ type filter hook input priority 0; ct state new ct mark set ip daddr map @marks; }}\n}}\n",
         );

@@ -135,7 +135,7 @@ impl Request {
             .connect(TaskId(self.endpoint.task));
         let _counted = counted.ok_or(TunnelError::Refused(Refusal::NoSuchTask))?;
 
-        let socket = relay::dial(self.endpoint.address, None).await?;
+        let socket = relay::dial(self.endpoint.address.into()).await?;
         self.grant(SocketKind::Task, socket.into_std()?.into())
             .await;
         pending().await
@@ -150,7 +150,7 @@ impl Request {
         let tunnels = &self.shared.tunnels;
         let Some((trunk, replaced)) = tunnels.open_trunk(NodeId(node)).await? else {
             let mut stream = tunnels.open(NodeId(node)).await?;
-            tunnel::request(&mut stream, TaskId(task), address.port()).await?;
+            tunnel::request(&mut stream, TaskId(task), address.port(), None).await?;
             return self.relay(SocketKind::Tunnel, stream).await;
         };
 

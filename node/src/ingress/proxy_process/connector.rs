@@ -138,7 +138,14 @@ impl Connector for TaskConnector {
 }
 
 async fn open_tunnel(mut channel: Channel, endpoint: Endpoint) -> io::Result<Box<dyn Stream>> {
-    match tunnel::request(&mut channel, TaskId(endpoint.task), endpoint.address.port()).await {
+    match tunnel::request(
+        &mut channel,
+        TaskId(endpoint.task),
+        endpoint.address.port(),
+        None,
+    )
+    .await
+    {
         Ok(()) => Ok(Box::new(channel)),
         Err(TunnelError::Refused(refusal)) => Err(refused(refusal)),
         Err(error) => Err(io::Error::new(io::ErrorKind::HostUnreachable, error)),

@@ -155,12 +155,12 @@ async fn a_trunk_reaches_routed_tasks_but_no_published_port() {
     let (trunk, mut first) = Trunk::start(near, &buffers);
 
     assert!(
-        tunnel::request(&mut first, HOST_TASK, address.port())
+        tunnel::request(&mut first, HOST_TASK, address.port(), None)
             .await
             .is_err()
     );
     let mut second = trunk.open(&buffers).unwrap();
-    tunnel::request(&mut second, ROUTED, fixture.endpoint.address.port())
+    tunnel::request(&mut second, ROUTED, fixture.endpoint.address.port(), None)
         .await
         .unwrap();
 }

@@ -45,7 +45,10 @@ async fn a_port_counts_its_connections_and_bytes() {
     let task = EchoTask::start(b'a').await;
     let port = reserve_port();
     let ingress = ingress();
-    ingress.apply(BTreeMap::new(), BTreeMap::from([(tcp(port), task.address)]));
+    ingress.apply(
+        BTreeMap::new(),
+        BTreeMap::from([(tcp(port), task.address.into())]),
+    );
     let (mut client, _) = connect_when_open(port).await;
     client.write_all(b"ping").await.unwrap();
     client.shutdown().await.unwrap();

@@ -266,7 +266,7 @@ async fn both_transports_may_publish_one_number() {
                     false => far.serve_datagrams(far_end).await,
                 }
             });
-            let answer = tunnel::request(&mut near_end, TaskId(task), container_port).await;
+            let answer = tunnel::request(&mut near_end, TaskId(task), container_port, None).await;
             assert_eq!(answer.is_ok(), is_stream == asks_stream, "{answer:?}");
         }
     }
@@ -279,7 +279,7 @@ async fn a_host_port_leads_to_the_local_task() {
     let ingress = ingress();
     ingress.apply(
         BTreeMap::new(),
-        BTreeMap::from([(PublishedPort::udp(port), task.address)]),
+        BTreeMap::from([(PublishedPort::udp(port), task.address.into())]),
     );
     assert_eq!(exchange(&client(port).await, b"hello").await, b'a');
 }

@@ -21,6 +21,7 @@ use tracing::{debug, trace};
 
 use super::super::metrics::{BackendCounts, OpenConnection};
 use super::super::port::{Port, SelectedBackend};
+use super::super::relay::Target;
 use super::super::tunnel::{self, TunnelError};
 use super::super::{Shared, TunnelStream};
 use super::datagrams;
@@ -78,8 +79,10 @@ impl Path {
             return Ok(Self::Tunnel);
         }
 
-        let task_address = SocketAddr::new(backend.address, backend.port);
-        let socket = datagrams::connect(task_address, shared.transparent_source(*task, client))?;
+        let socket = datagrams::connect(Target {
+            address: SocketAddr::new(backend.address, backend.port),
+            source: shared.source(client, *task, backend.address),
+        })?;
         Ok(Self::Task(Arc::new(socket)))
     }
 }
@@ -202,7 +205,8 @@ impl Flow {
     ) {
         let open = async {
             let mut stream = self.shared.tunnels.open_datagrams(backend.node).await?;
-            tunnel::request(&mut stream, self.task, backend.port).await?;
+            let client = Some(self.key.client.ip());
+            tunnel::request(&mut stream, self.task, backend.port, client).await?;
             Ok::<_, TunnelError>(stream)
         };
 

@@ -171,6 +171,9 @@ impl Daemon {
             // A container that is still being created would otherwise appear after the cleanup and be left behind.
             member.agent.finish().await;
             shells::stop_all(&member.shells.driver).await;
+            if let Err(error) = member.shells.return_path.remove().await {
+                tracing::warn!(%error, "failed to remove the routing for published ports");
+            }
             secrets::clear(member.shells.node, &BTreeSet::new());
             member.close().await;
         });

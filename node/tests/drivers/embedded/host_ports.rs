@@ -5,6 +5,7 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+use shoal_network::return_path::ReturnPath;
 use shoal_node::ingress::{
     Forwarders, Ingress, IngressConfig, IngressHandle, TunnelStream, Tunnels,
 };
@@ -45,7 +46,7 @@ impl Tunnels for NoPeers {
     }
 }
 
-fn ingress(node: &Node, driver: &EmbeddedDriver) -> anyhow::Result<IngressHandle> {
+async fn ingress(node: &Node) -> anyhow::Result<IngressHandle> {
     let start = Instant::now();
     let config = IngressConfig {
         proxy_log_flags: Vec::new(),
@@ -59,7 +60,7 @@ fn ingress(node: &Node, driver: &EmbeddedDriver) -> anyhow::Result<IngressHandle
         metrics: Arc::default(),
         forwarders: Forwarders::start()?,
         links: Handle::current(),
-        transparent_subnet: driver.transparent_subnet(),
+        return_path: ReturnPath::start().await?,
     };
     Ok(Ingress::spawn(config, Arc::new(NoPeers)))
 }
@@ -76,7 +77,7 @@ async fn publish(
     let ports = ports.map(|(transport, number, port)| {
         (
             PublishedPort { transport, number },
-            SocketAddr::new(to, port),
+            SocketAddr::new(to, port).into(),
         )
     });
     ingress.apply(BTreeMap::new(), ports.into());
@@ -104,7 +105,7 @@ fn host_ports_preserve_the_client_address() {
     in_mount_namespace(async {
         let neighbour = Neighbour::new(1)?;
         let (node, driver) = Node::new().await?;
-        let ingress = ingress(&node, &driver)?;
+        let ingress = ingress(&node).await?;
         let client = socket_of(neighbour.pid(), || UdpSocket::bind("0.0.0.0:5000"))?;
         client.set_read_timeout(Some(TIMEOUT))?;
         let mut buffer = [0; 64];
@@ -173,7 +174,7 @@ fn rules_that_are_flushed_are_restored_before_the_periodic_check() {
     isolated(async {
         let neighbour = Neighbour::new(1)?;
         let (node, driver) = Node::new().await?;
-        let ingress = ingress(&node, &driver)?;
+        let ingress = ingress(&node).await?;
         let running = publish(&driver, &ingress, &node.plan(1, "sleep 1000")).await?;
         let listener = socket_of(running.pid, || TcpListener::bind("0.0.0.0:80"))?;
         let text = |command: &[&str]| -> anyhow::Result<String> {
@@ -188,12 +189,7 @@ fn rules_that_are_flushed_are_restored_before_the_periodic_check() {
         let is_there = || -> anyhow::Result<bool> {
             let rules = text(&["nft", "list", "ruleset"])? + &text(&["ip", "rule"])?;
             let is_forwarding = fs::read_to_string("/proc/sys/net/ipv4/ip_forward")?.trim() == "1";
-            let parts = [
-                "masquerade",
-                "related } drop",
-                "socket transparent",
-                "lookup 2378",
-            ];
+            let parts = ["masquerade", "related } drop", "ct mark set", "lookup 2378"];
             Ok(is_forwarding && parts.iter().all(|part| rules.contains(part)))
         };
         ensure!(is_there()?);

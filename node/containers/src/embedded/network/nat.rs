@@ -7,9 +7,6 @@
 //! Containers of Docker Engine on this machine have bridges of their own. As between the engine's own networks, only
 //! their published ports are reachable.
 //!
-//! As a transparent proxy, the ingress connects to a container from the address of a remote client. The replies would
-//! leave this host, so a firewall mark routes them to the ingress. The kernel's socket match finds these packets.
-//!
 //! If nftables rules cannot be set, the host does not forward packets of containers. They reach the host and each
 //! other, and only the host has a route to them.
 
@@ -17,17 +14,13 @@ use std::fs;
 use std::io;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::link::{InfoKind, LinkAttribute, LinkInfo, LinkMessage};
-use rtnetlink::packet_route::route::{RouteMessage, RouteProtocol, RouteScope, RouteType};
-use rtnetlink::packet_route::rule::RuleAttribute;
+use rtnetlink::packet_route::route::{RouteMessage, RouteProtocol, RouteScope};
 use rtnetlink::{RouteMessageBuilder, RuleMessageBuilder};
 use shoal_control::limits::backoff;
 use shoal_network::kernel::{EEXIST, ESRCH, has_ipv6, ignore_errno, name_of_link, nft};
-use shoal_network::netlink_dump::dump;
 use shoal_network::netlink_monitor::NetlinkMonitor;
 use shoal_network::overlay::ipv6_uplink_name;
 use shoal_protocol::network::subnet::Subnet;
@@ -50,10 +43,6 @@ const HOST_ONLY_TABLE: u32 = 2377;
 
 /// Initial backoff after a failure to set the rules. It doubles up to [`CHECK_INTERVAL`].
 const RETRY_AFTER: Duration = Duration::from_secs(3);
-
-/// Firewall mark of replies to transparent sockets, and the number of their routing table. It is arbitrary, but the
-/// same for all nodes of a host.
-const REPLY_MARK: u32 = 2378;
 
 /// The state of the node's nftables rules.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -159,13 +148,6 @@ impl Network {
                     };
                     due = next_check(failures);
                 }
-
-                // Adding the routing rule again is cheaper than checking for it.
-                if network.is_transparent.load(Ordering::Relaxed)
-                    && network.add_return_route().await.is_err()
-                {
-                    due = due.min(Instant::now() + RETRY_AFTER);
-                }
             }
         });
     }
@@ -214,37 +196,9 @@ impl Network {
         Ok(check_firewall().await)
     }
 
-    /// Routes packets with [`REPLY_MARK`] to this host, whatever their destination. Idempotent, because other processes
-    /// may remove the route.
-    async fn add_return_route(&self) -> io::Result<()> {
-        let rule = RuleMessageBuilder::<Ipv4Addr>::new()
-            .fw_mark(REPLY_MARK)
-            .table_id(REPLY_MARK)
-            .priority(REPLY_MARK)
-            .build();
-        ignore_errno(EEXIST, self.handle.rule().add(rule).execute().await)?;
-
-        let route = self.handle.route().add(return_route());
-        ignore_errno(EEXIST, route.execute().await)
-    }
-
-    /// Removes what [`Network::add_return_route`] has set up.
-    pub(super) async fn remove_return_route(&self) {
-        let request = || self.handle.rule().dump().match_family(AddressFamily::Inet);
-        let rules = dump(|| request().execute()).await.unwrap_or_default();
-        for rule in rules {
-            if rule.attributes.contains(&RuleAttribute::FwMark(REPLY_MARK)) {
-                let _ = self.handle.rule().del(rule).execute().await; // harmless if it stays
-            }
-        }
-
-        let _ = self.handle.route().del(return_route()).execute().await;
-    }
-
     /// Removes the node's nftables rules.
     pub(super) async fn remove_rules(&self) -> io::Result<()> {
         *self.rules.lock().await = Rules::Removed;
-        self.is_transparent.store(false, Ordering::Relaxed);
         nft(&delete_table(&table_name(self.node))).await.map(|_| ())
     }
 
@@ -280,23 +234,7 @@ impl Network {
 
     /// Sets the nftables rules, and only then turns on forwarding.
     async fn forward(&self, host: HostState) -> io::Result<Forwarding> {
-        // The routing rule slows down every packet on the machine, so it is set only where it is needed.
-        let mut is_transparent = false;
-        if self.has_host_ports {
-            match self.set_transparent_rules(&host).await {
-                Ok(()) => is_transparent = true,
-                Err(error) => {
-                    tracing::warn!(
-                        %error,
-                        "failed to set up transparent proxying; tasks will not see client addresses on host-mode ports"
-                    );
-                }
-            }
-        }
-        if !is_transparent {
-            nft(&self.rule_commands(&host, "")).await?;
-        }
-        self.is_transparent.store(is_transparent, Ordering::Relaxed);
+        nft(&self.rule_commands(&host)).await?;
 
         // This rule needs kernel modules that the others do not.
         let refusal = unroutable_rule(&table_name(self.node), &bridge_name(self.node));
@@ -316,24 +254,11 @@ impl Network {
         Ok(host.forwarding)
     }
 
-    /// Sets the nftables rules together with the chain and the route for transparent proxying.
-    async fn set_transparent_rules(&self, host: &HostState) -> io::Result<()> {
-        let chain = reply_chain(&bridge_name(self.node));
-        nft(&self.rule_commands(host, &chain)).await?;
-        self.add_return_route().await
-    }
-
     /// Returns the commands that replace the node's own table and complete the shared chain.
-    fn rule_commands(&self, host: &HostState, extra_chain: &str) -> String {
+    fn rule_commands(&self, host: &HostState) -> String {
         let table = table_name(self.node);
         let bridge = bridge_name(self.node);
-        let own = own_rules(
-            &table,
-            &bridge,
-            self.subnet,
-            extra_chain,
-            &host.docker_bridges,
-        );
+        let own = own_rules(&table, &bridge, self.subnet, &host.docker_bridges);
         own + &ipv6_rules(&table, &ipv6_uplink_name(self.node), &host.docker_bridges)
             + &host.shared_rules
     }
@@ -395,15 +320,6 @@ fn next_check(failures: u32) -> Instant {
     Instant::now() + delay
 }
 
-/// Returns the route that delivers packets for any address locally.
-fn return_route() -> RouteMessage {
-    const LOOPBACK: u32 = 1;
-    let route = RouteMessageBuilder::<Ipv4Addr>::new_static()
-        .table_id(REPLY_MARK)
-        .output_interface(LOOPBACK);
-    route.kind(RouteType::Local).scope(RouteScope::Host).build()
-}
-
 /// Returns the output of an `nft list` command. It fails for rules that do not exist, which yields an empty listing;
 /// its other failures show up when rules are set. A timeout says nothing about the rules, so it remains an error.
 pub(super) fn listing(listed: io::Result<String>) -> io::Result<String> {
@@ -436,18 +352,10 @@ fn delete_table(table: &str) -> String {
         .collect()
 }
 
-/// Returns the chain that marks the replies of containers to the transparent sockets of the ingress.
-fn reply_chain(bridge: &str) -> String {
-    format!(
-        "chain answers {{ type filter hook prerouting priority -150; policy accept;\n\
-         iifname \"{bridge}\" socket transparent 1 meta mark set {REPLY_MARK} accept\n}}\n"
-    )
-}
-
 /// Returns the commands that reset the containers' connections for which the machine has no route.
 ///
 /// The kernel limits the rate of its own ICMP errors. On a machine without IPv4, a client would wait seconds for one
-/// before it tries the next address. A reply to a transparent socket has no outgoing interface either, so only the first
+/// before it tries the next address. A reply to the ingress has no outgoing interface either, so only the first
 /// packet of a connection matches.
 fn unroutable_rule(table: &str, bridge: &str) -> String {
     format!(
@@ -489,13 +397,7 @@ fn ipv6_rules(table: &str, uplink: &str, docker_bridges: &[String]) -> String {
 }
 
 /// Returns the commands that replace the node's own table.
-fn own_rules(
-    table: &str,
-    bridge: &str,
-    subnet: Subnet,
-    extra_chain: &str,
-    docker_bridges: &[String],
-) -> String {
+fn own_rules(table: &str, bridge: &str, subnet: Subnet, docker_bridges: &[String]) -> String {
     let before = delete_table(table);
     let family = family();
     // Docker Engine forwards its published ports by DNAT.
@@ -509,7 +411,7 @@ fn own_rules(
 
     format!(
         "{before}table {family} {table} {{\n\
-         {extra_chain}chain postrouting {{ type nat hook postrouting priority 100; policy accept;\n\
+         chain postrouting {{ type nat hook postrouting priority 100; policy accept;\n\
          ip saddr {subnet} oifname != \"{bridge}\" masquerade\n}}\n\
          chain forward {{ type filter hook forward priority 0; policy accept;\n\
          oifname \"{bridge}\" iifname != \"{bridge}\" ct state != {{ established, related }} drop\n{to_docker}}}\n}}\n"

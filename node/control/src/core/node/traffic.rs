@@ -5,8 +5,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use shoal_protocol::object::network::NetworkRequest;
 use shoal_protocol::spec::{PublishMode, PublishedPort, ServiceSpec};
-use shoal_protocol::{NodeId, Now, ObjectId, ServiceId, TaskState, Time};
+use shoal_protocol::value::TaskReport;
+use shoal_protocol::{Kind, NodeId, Now, ObjectId, ServiceId, TaskState, Time};
 
 use super::tasks::Tasks;
 use crate::core::event::Action;
@@ -17,7 +19,7 @@ use crate::network::http::isolation::Isolation;
 use crate::network::http::table::{HttpTable, http_table};
 use crate::network::overlay;
 use crate::network::overlay::paths::PathPlan;
-use crate::network::routes::{self, RouteTable};
+use crate::network::routes::{self, EnginePorts, HostPort, RouteTable};
 use crate::state::store::Store;
 
 /// Time for which a node that was just started has no plan at all while it lacks the task reports of other nodes.
@@ -28,9 +30,9 @@ const REPORTS_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) struct Traffic {
     me: NodeId,
     started: Time,
-    serves_host_ports: bool,
+    engine_ports: EnginePorts,
     ingress: RouteTable,
-    host: BTreeMap<PublishedPort, SocketAddr>,
+    host: BTreeMap<PublishedPort, HostPort>,
     overlay: Option<overlay::Plan>,
     http: Option<Arc<HttpTable>>,
     has_guarded_update: bool,
@@ -45,12 +47,12 @@ pub(crate) struct Traffic {
 }
 
 impl Traffic {
-    /// Starts without routes. `serves_host_ports` is true if shoal forwards the host-mode ports of tasks.
-    pub(crate) fn new(me: NodeId, serves_host_ports: bool, now: Time) -> Self {
+    /// Starts without routes. The ingress gets those host-mode ports that `engine_ports` leaves.
+    pub(crate) fn new(me: NodeId, engine_ports: EnginePorts, now: Time) -> Self {
         Self {
             me,
             started: now,
-            serves_host_ports,
+            engine_ports,
             ingress: RouteTable::new(),
             host: BTreeMap::new(),
             overlay: None,
@@ -271,28 +273,40 @@ impl Traffic {
         http_table(store, self.me, isolation, |node| nodes.reachability(node))
     }
 
-    /// Returns the routes of this node's host-mode ports, if shoal forwards them instead of the engine.
-    fn host_routes(&self, store: &Store) -> BTreeMap<PublishedPort, SocketAddr> {
-        if !self.serves_host_ports {
-            return BTreeMap::new();
-        }
-
+    /// Returns the routes of this node's host-mode ports, as far as the engine does not open them.
+    fn host_routes(&self, store: &Store) -> BTreeMap<PublishedPort, HostPort> {
         let mut ports = BTreeMap::new();
         for (_, _, task) in store.slots_on(self.me) {
-            let report = store
-                .report(self.me, task.id)
-                .filter(|report| report.state == TaskState::Running);
-            let Some(address) = report.and_then(|report| report.address) else {
-                continue;
-            };
-            if task.desired > TaskState::Running {
+            let mut host_ports = task
+                .ports
+                .iter()
+                .filter(|port| port.publish_mode == PublishMode::Host && port.published_port != 0)
+                .peekable();
+            if host_ports.peek().is_none() || task.desired > TaskState::Running {
                 continue;
             }
+            let Some(report) = store.report(self.me, task.id) else {
+                continue;
+            };
+            let (TaskState::Running, Some(address)) = (report.state, report.address) else {
+                continue;
+            };
 
-            for port in &task.ports {
-                if port.publish_mode == PublishMode::Host && port.published_port != 0 {
-                    ports.insert(port.published(), SocketAddr::new(address, port.target_port));
-                }
+            let is_ipv6_only = match self.engine_ports {
+                _ if has_only_internal_networks(report, store) => false,
+                EnginePorts::None => false,
+                EnginePorts::Ipv4 => true,
+                EnginePorts::All => continue,
+            };
+            for port in host_ports {
+                let target = SocketAddr::new(address, port.target_port);
+                ports.insert(
+                    port.published(),
+                    HostPort {
+                        target,
+                        is_ipv6_only,
+                    },
+                );
             }
         }
         ports
@@ -302,6 +316,15 @@ impl Traffic {
 fn networks_of(spec: &ServiceSpec) -> impl Iterator<Item = ObjectId> {
     let attachments = spec.networks().iter();
     attachments.filter_map(|attachment| attachment.target.parse().ok())
+}
+
+fn has_only_internal_networks(report: &TaskReport, store: &Store) -> bool {
+    let is_internal = |network: &ObjectId| {
+        let object = store.object(Kind::Network, *network);
+        let spec = object.and_then(|object| NetworkRequest::read(&object.spec).ok());
+        spec.is_some_and(|spec| spec.internal)
+    };
+    !report.networks.is_empty() && report.networks.keys().all(is_internal)
 }
 
 /// Returns whether a task should run on a node, but no report of it has arrived.

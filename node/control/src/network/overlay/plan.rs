@@ -175,8 +175,7 @@ fn add_local_tasks(plan: &mut Plan, store: &Store, me: NodeId, templates: &Templ
         }
 
         // A task that reaches nothing outside its networks gets no DNS servers, so other names are not looked up.
-        let is_isolated =
-            task.ports.is_empty() && plan.networks_of(task.id).all(|network| network.is_internal);
+        let is_isolated = plan.networks_of(task.id).all(|network| network.is_internal);
         let servers = template.map(|template| &template.container_spec.dns.nameservers);
         if is_isolated {
             plan.servers.insert(task.id, Vec::new());

@@ -11,6 +11,7 @@ use shoal_control::core::{Action, Boot, Control, Event};
 use shoal_control::faults::Faults;
 use shoal_control::membership::topology::{MESH_LIMIT_DEFAULT, Topology};
 use shoal_control::membership::view::ProbeOutcome;
+use shoal_control::network::routes::EnginePorts;
 use shoal_protocol::credentials::token::{Role, RoleGrant};
 use shoal_protocol::peer::message::PeerMessage;
 use shoal_protocol::spec::Availability;
@@ -139,7 +140,7 @@ impl World {
                 voter_timeout: Duration::from_secs(30),
                 mesh_limit: MESH_LIMIT_DEFAULT,
                 status: status(at),
-                serves_host_ports: false,
+                engine_ports: EnginePorts::All,
                 addresses: BTreeMap::new(),
                 seed: at as u64,
                 faults: Faults::default(),

@@ -1,0 +1,291 @@
+//! Lets the ingress connect to a task from its client's address, and brings the task's replies back to the ingress.
+//!
+//! The ingress marks its socket, and connection tracking remembers the mark. Replies get the mark too, and a routing
+//! rule delivers them locally instead of forwarding them to the client. Stand-in addresses need only a local route, so
+//! they also work without nftables. All nodes of a host share these rules.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
+use std::os::fd::AsFd;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use nix::sys::socket::setsockopt;
+use nix::sys::socket::sockopt::{IpBindAddressNoPort, IpTransparent, Mark};
+use parking_lot::RwLock;
+use rtnetlink::packet_route::AddressFamily;
+use rtnetlink::packet_route::address::AddressAttribute;
+use rtnetlink::packet_route::route::{RouteMessage, RouteProtocol, RouteScope, RouteType};
+use rtnetlink::packet_route::rule::{RuleAttribute, RuleMessage};
+use rtnetlink::{Handle, RouteMessageBuilder, RuleMessageBuilder};
+use rustix::io::Errno;
+use shoal_control::network::client_address::{Replies, Routing, Source, stand_ins};
+use shoal_protocol::network::subnet::Subnet;
+use tokio::sync::Mutex;
+use tokio::time::{Instant, sleep_until};
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::kernel::{EEXIST, ESRCH, ignore_errno, nft};
+use crate::netlink_dump::dump;
+use crate::netlink_monitor::NetlinkMonitor;
+
+/// Firewall mark of the connections, and the number of their replies' routing table. It is arbitrary.
+const MARK: u32 = 2378;
+
+/// Family and name of the nftables table.
+const TABLE: &str = "ip shoal-replies";
+
+/// Numbers of the kernel's own routing tables. Source: `linux/rtnetlink.h`, `RT_TABLE_MAIN` and `RT_TABLE_LOCAL`.
+const MAIN_TABLE: u32 = 254;
+const LOCAL_TABLE: u32 = 255;
+
+/// Index of the loopback interface in every network namespace.
+const LOOPBACK: u32 = 1;
+
+/// Interval at which the nftables rules are checked even without a change notification.
+const CHECK_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The return path of this machine. The default one has set up nothing, so tasks see the node's address.
+#[derive(Debug, Clone, Default)]
+pub struct ReturnPath(Arc<State>);
+
+#[derive(Debug, Default)]
+struct State {
+    routing: RwLock<Routing>,
+    /// Why tasks do not see their clients' addresses, if they do not.
+    failure: RwLock<Option<String>>,
+    /// `None` if nothing is set up. Locked while the kernel's rules are changed.
+    kernel: Mutex<Option<Kernel>>,
+}
+
+/// The connection to the kernel, and the results of the last attempts to set its rules.
+#[derive(Debug)]
+struct Kernel {
+    handle: Handle,
+    _connection: AbortOnDropHandle<()>,
+    routes: io::Result<()>,
+    marks: io::Result<()>,
+}
+
+impl ReturnPath {
+    /// Sets up the rules, and restores them whenever another process removes them, for example by reloading the
+    /// firewall. They stay when the last handle is dropped, so that a restarted daemon finds them.
+    pub async fn start() -> io::Result<Self> {
+        let (connection, handle, _) = rtnetlink::new_connection()?;
+        let connection = tokio::spawn(async move { drop(connection.await) });
+        let kernel = Kernel {
+            handle,
+            _connection: AbortOnDropHandle::new(connection),
+            routes: Ok(()),
+            marks: Ok(()),
+        };
+        let state = Arc::new(State {
+            kernel: Mutex::new(Some(kernel)),
+            ..State::default()
+        });
+
+        let monitors = (NetlinkMonitor::nftables(), NetlinkMonitor::routes());
+        state.repair(true).await;
+        tokio::spawn(keep_repaired(Arc::downgrade(&state), monitors));
+        Ok(Self(state))
+    }
+
+    /// Returns the address with which `client` appears to the task at `task`.
+    pub fn source(&self, client: IpAddr, task: IpAddr) -> Source {
+        self.0.routing.read().source(client, task)
+    }
+
+    /// Replaces the subnets of the overlay networks that have containers on this node.
+    pub fn set_overlay_subnets(&self, subnets: Vec<Subnet>) {
+        self.0.routing.write().overlay_subnets = subnets;
+    }
+
+    /// Returns a message for operators if tasks do not see the addresses of their clients.
+    pub fn limitation(&self) -> Option<String> {
+        self.0.failure.read().clone()
+    }
+
+    /// Removes the rules. If another node runs on this host, it restores them.
+    pub async fn remove(&self) -> io::Result<()> {
+        let Some(kernel) = self.0.kernel.lock().await.take() else {
+            return Ok(());
+        };
+        self.0.routing.write().replies = Replies::ToNode;
+
+        remove_routes(&kernel.handle).await?;
+        if kernel.marks.is_ok() {
+            nft(&delete_table()).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Binds a socket to an address of another host, so that a task sees that address. Port 0 lets `connect` choose a port.
+/// So does a port that is in use here.
+pub fn bind(socket: &impl AsFd, source: SocketAddrV4) -> io::Result<()> {
+    setsockopt(socket, IpTransparent, &true)?;
+    setsockopt(socket, Mark, &MARK)?;
+
+    if source.port() != 0 {
+        // An earlier connection or flow of the client may still have its port.
+        rustix::net::sockopt::set_socket_reuseaddr(socket, true)?;
+        match rustix::net::bind(socket, &source) {
+            Err(Errno::ADDRINUSE) => {}
+            bound => return Ok(bound?),
+        }
+    }
+
+    setsockopt(socket, IpBindAddressNoPort, &true)?;
+    Ok(rustix::net::bind(
+        socket,
+        &SocketAddrV4::new(*source.ip(), 0),
+    )?)
+}
+
+/// Repairs the rules after each notification, until the return path is dropped.
+async fn keep_repaired(state: Weak<State>, monitors: (NetlinkMonitor, NetlinkMonitor)) {
+    let (mut nftables, mut routes) = monitors;
+    let mut due = Instant::now() + CHECK_INTERVAL;
+    loop {
+        let checks_marks = tokio::select! {
+            () = sleep_until(due) => true,
+            () = nftables.changed() => true,
+            () = routes.changed() => false,
+        };
+        if checks_marks {
+            due = Instant::now() + CHECK_INTERVAL;
+        }
+
+        let Some(state) = state.upgrade() else {
+            return;
+        };
+        state.repair(checks_marks).await;
+    }
+}
+
+impl State {
+    /// Adds what is missing, and records what works. The marks are checked only on request, as that runs `nft`.
+    async fn repair(&self, checks_marks: bool) {
+        let mut kernel = self.kernel.lock().await;
+        let Some(kernel) = kernel.as_mut() else {
+            return;
+        };
+
+        kernel.routes = add_routes(&kernel.handle).await;
+        if checks_marks {
+            kernel.marks = add_marks().await;
+        }
+        match machine_subnets(&kernel.handle).await {
+            Ok(subnets) => self.routing.write().machine_subnets = subnets,
+            Err(error) => tracing::warn!(%error, "failed to list this machine's addresses"),
+        }
+
+        let (replies, error) = match (&kernel.routes, &kernel.marks) {
+            (Ok(()), Ok(())) => (Replies::ToClients, None),
+            (Ok(()), Err(error)) => (Replies::ToStandIns, Some(error)),
+            (Err(error), _) => (Replies::ToNode, Some(error)),
+        };
+        self.routing.write().replies = replies;
+
+        let failure = error.map(|error| {
+            format!("tasks of this node do not see the addresses of their clients: {error}")
+        });
+        let previous = std::mem::replace(&mut *self.failure.write(), failure.clone());
+        if let (None, Some(failure)) = (previous, failure) {
+            tracing::warn!("{failure}");
+        }
+    }
+}
+
+/// Creates the nftables table, unless it is complete.
+async fn add_marks() -> io::Result<()> {
+    let listed = nft(&format!("list table {TABLE}\n")).await;
+    if listed.is_ok_and(|rules| rules.matches("mark set").count() == 2) {
+        return Ok(());
+    }
+
+    let commands = format!(
+        "{}table {TABLE} {{\n\
+         chain output {{ type filter hook output priority -150; meta mark {MARK} ct mark set {MARK}; }}\n\
+         chain prerouting {{ type filter hook prerouting priority -150; ct mark {MARK} meta mark set {MARK}; }}\n}}\n",
+        delete_table()
+    );
+    nft(&commands).await.map(drop)
+}
+
+/// Returns the commands that remove the nftables table, even if it does not exist.
+fn delete_table() -> String {
+    format!("table {TABLE}\ndelete table {TABLE}\n")
+}
+
+/// Adds the routes and routing rules that are missing.
+async fn add_routes(handle: &Handle) -> io::Result<()> {
+    for route in routes() {
+        ignore_errno(EEXIST, handle.route().add(route).execute().await)?;
+    }
+    for rule in rules() {
+        ignore_errno(EEXIST, handle.rule().add(rule).execute().await)?;
+    }
+    Ok(())
+}
+
+async fn remove_routes(handle: &Handle) -> io::Result<()> {
+    let request = || handle.rule().dump().match_family(AddressFamily::Inet);
+    let rules = dump(|| request().execute()).await;
+    for rule in rules.map_err(io::Error::other)? {
+        if rule.attributes.contains(&RuleAttribute::FwMark(MARK)) {
+            let removed = handle.rule().del(rule).execute().await;
+            ignore_errno(-libc::ENOENT, removed)?;
+        }
+    }
+
+    for route in routes() {
+        ignore_errno(ESRCH, handle.route().del(route).execute().await)?;
+    }
+    Ok(())
+}
+
+/// Returns the routing rules for marked packets. Those of this host take their usual route, and so does the reverse
+/// path filter's lookup if `src_valid_mark` is set. All others are replies.
+fn rules() -> [RuleMessage; 2] {
+    let marked = || {
+        // systemd-networkd removes the rules of other programs, except those of this protocol.
+        RuleMessageBuilder::<Ipv4Addr>::new()
+            .fw_mark(MARK)
+            .protocol(RouteProtocol::Kernel)
+    };
+    let outgoing = marked().input_interface("lo").table_id(MAIN_TABLE);
+    let replies = marked().table_id(MARK);
+    [
+        outgoing.priority(MARK - 1).build(),
+        replies.priority(MARK).build(),
+    ]
+}
+
+/// Returns the routes that deliver marked replies, and all packets for stand-ins, locally.
+fn routes() -> [RouteMessage; 2] {
+    let local = |table| {
+        RouteMessageBuilder::<Ipv4Addr>::new_static()
+            .table_id(table)
+            .output_interface(LOOPBACK)
+            .kind(RouteType::Local)
+            .scope(RouteScope::Host)
+            .protocol(RouteProtocol::Kernel)
+    };
+    let block = stand_ins();
+    let to_stand_ins = local(LOCAL_TABLE).destination_prefix(block.host(0), block.prefix());
+    [local(MARK).build(), to_stand_ins.build()]
+}
+
+/// Lists the IPv4 subnets of the machine's interfaces.
+async fn machine_subnets(handle: &Handle) -> Result<Vec<Subnet>, rtnetlink::Error> {
+    let mut subnets = Vec::new();
+    for message in dump(|| handle.address().dump().execute()).await? {
+        for attribute in &message.attributes {
+            if let AddressAttribute::Address(IpAddr::V4(address)) = attribute {
+                subnets.push(Subnet::new(*address, message.header.prefix_len));
+            }
+        }
+    }
+    Ok(subnets)
+}

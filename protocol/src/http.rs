@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+pub mod access;
 pub mod labels;
 mod settings;
 pub mod users;

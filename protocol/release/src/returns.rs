@@ -1,7 +1,7 @@
 //! Plans the steps by which the services of an undo return to their previous specs.
 
 use shoal_protocol::docker_api::ServiceState;
-use shoal_protocol::http::labels::keep_access;
+use shoal_protocol::http::access::keep_access;
 use shoal_protocol::spec::ServiceSpec;
 use shoal_protocol::value::UpdateState;
 
@@ -58,7 +58,7 @@ fn step(mut spec: ServiceSpec, service: Option<&ServiceState>) -> Step {
     // The cluster's own rollback follows the service's rollback policy, but can only restore its previous spec.
     let mut previous = service.previous_spec.clone();
     for restored in previous.iter_mut().chain([&mut spec]) {
-        keep_access(&mut restored.labels, &service.spec.labels);
+        keep_access(restored, &service.spec);
     }
     let change = match &previous {
         _ if is_same_spec(&service.full_spec(), &spec) => Change::Keep,

@@ -310,9 +310,8 @@ fn is_path_segment(segment: &str) -> bool {
             .all(|byte| byte.is_ascii_alphanumeric() || b"-._~@+".contains(&byte))
 }
 
-/// Gives the routes of a spec that a rollback restores the restrictions that they have now. Otherwise undoing a bad
-/// version would open a site, or admit a user who was removed. Returns true if that changes a label.
-pub fn keep_access(restored: &mut Labels, current: &Labels) -> bool {
+/// Gives the routes in `restored` the access options that they have in `current`. Returns true if that changes a label.
+pub(super) fn keep_access_options(restored: &mut Labels, current: &Labels) -> bool {
     let current_routes = parse(current).unwrap_or_default();
     let mut is_changed = false;
     for route in parse(restored).unwrap_or_default() {
@@ -494,7 +493,10 @@ mod tests {
             ("80=a.com", "80=a.com;81=b.com;81.users=new", "80=a.com"),
         ] {
             let mut kept = labels(restored);
-            assert_eq!(keep_access(&mut kept, &labels(current)), want != restored);
+            assert_eq!(
+                keep_access_options(&mut kept, &labels(current)),
+                want != restored
+            );
             assert_eq!(kept, labels(want));
         }
     }

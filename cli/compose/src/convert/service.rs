@@ -1,6 +1,7 @@
 //! Converts a service of a Compose file into its spec. Source: docker/cli, `convert/service.go`.
 
 use shoal_protocol::Kind;
+use shoal_protocol::http::access;
 use shoal_protocol::spec::{
     EndpointSpec, FailureAction, Global, GlobalJob, LogDriver, Maybe, Mode, Placement, Preference,
     Replicated, ReplicatedJob, RestartCondition, RestartPolicy, SPEC_BYTES_MAX, ServiceSpec,
@@ -26,7 +27,10 @@ pub(super) fn convert(
     context.check_support(key, &service.unsupported)?;
     let mut legacy = service.legacy.clone();
     let spec = spec(context, key, service, &mut legacy)?;
-    differences::warn(context, key, service, &spec)?;
+    differences::check(service, &spec)?;
+    if let Some(bypass) = access::bypasses(&spec).first() {
+        return Err(Fault::new(bypass.to_string()).within("ports"));
+    }
 
     let bytes = spec.to_json().len();
     context.reader.budget.charge(bytes)?;

@@ -84,24 +84,14 @@ fn a_service_with_dockers_socket_has_to_say_where_it_runs() {
 }
 
 #[test]
-fn a_port_that_hides_its_clients_is_named_until_the_remedy_is_taken() {
-    for (keys, want) in [
-        (
-            "ports: ['25:2525', '587:587', '80:80']",
-            "on port 25, 587 every client",
-        ),
-        (
-            "ports: ['53:53/udp']",
-            "{target: 53, published: 53, protocol: udp, mode: host}",
-        ),
-        (
-            "ports: [{target: 53, published: 53, protocol: udp, mode: host}]",
-            "",
-        ),
-        ("ports: ['25:25']\nlabels: {shoal.proxy.25: v2}", ""),
-        ("ports: ['127.0.0.1:25:25', '1025:25', '80:80']", ""),
+fn a_public_port_to_a_private_route_is_refused() {
+    let route = "deploy: {labels: {shoal.http.80: a.test, shoal.http.80.allow: 192.0.2.7}}";
+    for (ports, want) in [
+        ("'8080:80'", "ports: route a.test is private, but anyone"),
+        ("80", "ports: route a.test is private, but anyone"),
+        ("'127.0.0.1:8080:80', '25:25'", ""),
     ] {
-        Case::of(&[&web(keys)]).assert_warning(want);
+        assert_refusal(&format!("ports: [{ports}]\n{route}"), want);
     }
 }
 

@@ -1,7 +1,7 @@
 //! Plans a rollback: the steps from the state of the cluster to the specs in a stack's rollback record.
 
 use shoal_protocol::docker_api::Service;
-use shoal_protocol::http::labels::keep_access;
+use shoal_protocol::http::access::keep_access;
 use shoal_protocol::spec::ServiceSpec;
 use shoal_protocol::value::UpdateState;
 
@@ -77,7 +77,7 @@ fn undo(previous: Previous, cluster: &Cluster, plan: &mut Plan) {
         return;
     }
 
-    if running.is_some_and(|running| keep_access(&mut spec.labels, &running.spec.labels)) {
+    if running.is_some_and(|running| keep_access(&mut spec, &running.spec)) {
         plan.warnings.push(format!(
             "the routes of {name} keep their present users and addresses; to change those, deploy"
         ));
@@ -107,7 +107,7 @@ fn service_step(mut spec: ServiceSpec, running: Option<&Service>) -> ServiceStep
         .unwrap_or_default();
     let previous = running.map(|running| {
         let mut previous = running.previous_spec.clone()?;
-        keep_access(&mut previous.labels, &running.spec.labels);
+        keep_access(&mut previous, &running.spec);
         Some(previous)
     });
     let action = match &previous {

@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_protocol::http::{
-    HTTP_PORT, HTTPS_PORT, HttpRoute, INGRESS_NODE_LABEL, PUBLIC_ADDRESS_LABEL, TlsMode, labels,
+    HTTP_PORT, HTTPS_PORT, HttpRoute, INGRESS_NODE_LABEL, PUBLIC_ADDRESS_LABEL, TlsMode, access,
+    labels,
 };
 use shoal_protocol::object::network::NetworkSpec;
 use shoal_protocol::record::SlotName;
@@ -35,6 +36,11 @@ pub fn check_service(
     spec: &ServiceSpec,
     store: &Store,
 ) -> Result<Vec<String>, WriteError> {
+    // A service that has such a port already can still be scaled and updated.
+    if let Some(bypass) = access::new_bypasses(spec, store.service_spec(id)).first() {
+        return Err(WriteError::invalid(bypass));
+    }
+
     // Earlier versions stored labels without validation, and such a service can still be scaled and updated.
     let with_same_labels = store
         .service_spec(id)

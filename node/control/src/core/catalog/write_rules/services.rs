@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use shoal_protocol::http::labels::keep_access;
+use shoal_protocol::http::access::keep_access;
 use shoal_protocol::object::Sealed;
 use shoal_protocol::spec::{PortConfig, ServiceSpec};
 use shoal_protocol::value::ServiceObject;
@@ -168,7 +168,7 @@ fn rollback_target(id: ServiceId, current: &ServiceObject) -> Result<&str, Write
 /// Returns the JSON of a spec that is restored, with the restrictions that the routes of the `current` one have.
 fn with_current_access(json: &str, current: Option<&ServiceSpec>) -> Result<String, WriteError> {
     let mut restored = read_service_spec(json)?;
-    if current.is_some_and(|current| keep_access(&mut restored.labels, &current.labels)) {
+    if current.is_some_and(|current| keep_access(&mut restored, current)) {
         tracing::info!(
             service = restored.name,
             "keeping the restrictions of routes through a rollback"

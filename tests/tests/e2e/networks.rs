@@ -1,6 +1,7 @@
 //! Overlay networks, names and published ports.
 
 mod attachable;
+mod client_address;
 mod connections;
 pub(crate) mod ipv6;
 mod network_isolation;
@@ -9,6 +10,7 @@ mod ports;
 mod prometheus;
 mod proxy;
 pub(crate) mod reach;
+mod shared;
 pub(crate) mod slow_clients;
 mod slow_reconnection;
 mod udp;

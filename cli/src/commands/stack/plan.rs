@@ -26,6 +26,7 @@ mod handover_tests;
 mod implied_restart;
 mod migrations;
 mod missing_variables;
+mod networks;
 mod release;
 pub(super) mod review;
 pub(super) mod rollback;

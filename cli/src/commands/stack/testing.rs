@@ -205,6 +205,8 @@ impl Fixture {
                 name: new.name.clone(),
                 labels: new.labels,
                 ipam: new.ipam,
+                options: new.options,
+                internal: new.internal,
                 attachable: new.attachable,
                 enable_ipv6: new.enable_ipv6,
                 ..Network::default()

@@ -18,10 +18,14 @@ const TASKS_PREFIX: &str = "tasks.";
 
 pub mod addresses;
 pub mod backlog;
+pub mod names;
 pub mod paths;
 pub mod plan;
 pub mod quarantine;
 pub mod standalone;
+
+pub use names::Lookup;
+use names::{Caller, NameTable, StackNames};
 
 /// Default limit for the size of a packet, in bytes: what fits into a packet of 1500 bytes between nodes after
 /// encryption.
@@ -62,8 +66,8 @@ pub struct Plan {
     /// DNS servers for names that no network knows, for containers that do not use those of the machine. With an empty
     /// list such names are not looked up, since the container reaches nothing outside its networks.
     pub servers: BTreeMap<TaskId, Vec<String>>,
-    /// The stack of each local task that belongs to one.
-    pub stacks: BTreeMap<TaskId, String>,
+    /// What decides the answers of each local task.
+    pub callers: BTreeMap<TaskId, Caller>,
     /// True while this node can still be downgraded to version 0.1. The DNS server of that version needs port 53 of
     /// each container, and its router provides no egress.
     pub may_downgrade: bool,
@@ -101,11 +105,13 @@ pub struct PlannedNetwork {
     pub hairpins: BTreeMap<Ipv4Addr, Ipv4Addr>,
     /// For tasks of this node, the names of their own service that resolve to the task's own address, in lower case:
     /// those that its health check calls, so that no other replica responds, and those on which it may listen.
-    pub own_names: BTreeMap<TaskId, BTreeMap<String, BTreeSet<Ipv4Addr>>>,
+    pub own_names: BTreeMap<TaskId, NameTable>,
     /// Names in lower case with the addresses that they resolve to: one virtual address, or those of tasks.
-    pub names: BTreeMap<String, BTreeSet<Ipv4Addr>>,
+    pub names: NameTable,
     /// Host names of containers in lower case with their addresses. A service of the same name takes precedence.
-    pub hosts: BTreeMap<String, BTreeSet<Ipv4Addr>>,
+    pub hosts: NameTable,
+    /// The same names for each stack. Empty if all services of the network belong to the stack for which it was created.
+    pub by_stack: BTreeMap<String, StackNames>,
     /// Names of tasks by their addresses.
     pub tasks: BTreeMap<Ipv4Addr, String>,
     /// Stack for which the network was created; empty if there is none.
@@ -125,15 +131,6 @@ pub struct Neighbour {
     pub gateway: IpAddr,
 }
 
-/// The result of resolving a name.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Lookup {
-    /// The name is known in a network of the container. The list is empty if there is no address for it at present.
-    Addresses(Vec<Ipv4Addr>),
-    /// The name is not known in any network of the container, so other DNS servers may be asked.
-    Unknown,
-}
-
 impl PlannedNetwork {
     /// Returns a network without containers and services, with the default MTU.
     pub fn new(name: String, subnet: Subnet, gateway: Ipv4Addr) -> Self {
@@ -151,6 +148,7 @@ impl PlannedNetwork {
             own_names: BTreeMap::new(),
             names: BTreeMap::new(),
             hosts: BTreeMap::new(),
+            by_stack: BTreeMap::new(),
             tasks: BTreeMap::new(),
             stack: String::new(),
         }
@@ -168,27 +166,6 @@ impl PlannedNetwork {
     fn ipv4_of(&self, address: Ipv6Addr) -> Option<Ipv4Addr> {
         let ipv4 = self.ipv6?.ipv4_of(address)?;
         self.subnet.contains(ipv4).then_some(ipv4)
-    }
-
-    /// Returns the entry for a name in lower case, which may be qualified with the name of the network.
-    fn find<'a, T>(&self, names: &'a BTreeMap<String, T>, name: &str) -> Option<&'a T> {
-        if let Some(entry) = names.get(name) {
-            return Some(entry);
-        }
-
-        let unqualified = name
-            .strip_suffix(&self.name.to_ascii_lowercase())?
-            .strip_suffix('.')?;
-        names.get(unqualified)
-    }
-
-    /// Resolves a name other than a host name for a container. The container's own names take precedence.
-    fn find_service(&self, client: TaskId, name: &str) -> Option<&BTreeSet<Ipv4Addr>> {
-        let own = self
-            .own_names
-            .get(&client)
-            .and_then(|names| self.find(names, name));
-        own.or_else(|| self.find(&self.names, name))
     }
 
     /// Returns the addresses behind one name with [`TASKS_PREFIX`], or behind all such names.
@@ -316,32 +293,6 @@ impl Plan {
         self.networks
             .values()
             .filter(move |network| network.address_of(client).is_some())
-    }
-
-    /// Resolves a name for a container, in the first of its networks that knows the name. A name that ends with the
-    /// name of a network is resolved in that network.
-    ///
-    /// The networks of the container's own stack come first, then all others by name, as with Docker. So two copies of
-    /// an application that share a proxy's network do not find each other's services.
-    pub fn resolve(&self, client: TaskId, name: &str) -> Lookup {
-        let name = name.trim_end_matches('.').to_ascii_lowercase();
-        let stack = self.stacks.get(&client);
-        let mut networks: Vec<&PlannedNetwork> = self.networks_of(client).collect();
-        networks.sort_by_key(|network| (stack != Some(&network.stack), &network.name));
-
-        let service = networks
-            .iter()
-            .find_map(|network| network.find_service(client, &name));
-        let found = service.or_else(|| {
-            networks
-                .iter()
-                .find_map(|network| network.find(&network.hosts, &name))
-        });
-
-        match found {
-            Some(addresses) => Lookup::Addresses(addresses.iter().copied().collect()),
-            None => Lookup::Unknown,
-        }
     }
 
     /// Returns the IPv6 addresses derived from `addresses`, without those whose network has no IPv6.
@@ -567,7 +518,13 @@ mod tests {
             ..Plan::default()
         };
         let own = Plan {
-            stacks: BTreeMap::from([(ASKER, "shop".to_owned())]),
+            callers: BTreeMap::from([(
+                ASKER,
+                Caller {
+                    stack: "shop".to_owned(),
+                    ..Caller::default()
+                },
+            )]),
             ..shared.clone()
         };
         for (plan, name, third, last) in [

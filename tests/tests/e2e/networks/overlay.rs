@@ -239,7 +239,7 @@ pub(crate) fn wait_found(
     Ok(found)
 }
 
-fn places(node: Node<'_>, service: &str) -> Result<Vec<(String, Place)>> {
+pub(crate) fn places(node: Node<'_>, service: &str) -> Result<Vec<(String, Place)>> {
     let mut places = Vec::new();
     for task in node.tasks().into_keys() {
         let task_object = object(node, &format!("/tasks/{task}"))?;

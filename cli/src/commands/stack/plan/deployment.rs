@@ -4,9 +4,8 @@ use std::collections::BTreeSet;
 
 use shoal_compose::{Stack, StackService};
 use shoal_protocol::TaskState;
-use shoal_protocol::docker_api::{Network, Service};
+use shoal_protocol::docker_api::Service;
 use shoal_protocol::labels::table::{IMPLIED_PARALLELISM, IMPLIED_RESTART, MIGRATION};
-use shoal_protocol::object::network::NetworkRequest;
 use shoal_protocol::spec::ServiceSpec;
 use shoal_protocol::spec::node_loss::{ON_NODE_LOSS, WAIT};
 use shoal_protocol::spec::schedule::{self, Schedule};
@@ -16,7 +15,7 @@ use super::diff::Change;
 use super::error::PlanError;
 use super::{
     Action, Plan, RecordChange, Removal, ServiceStep, checks, diff, exposed_secrets, guard,
-    handover, implied_restart, migrations, missing_variables, release, versions, volumes,
+    handover, implied_restart, migrations, missing_variables, networks, release, versions, volumes,
 };
 use crate::commands::stack::binds::Translation;
 use crate::commands::stack::cluster::Cluster;
@@ -24,7 +23,6 @@ use crate::commands::stack::release::Release;
 use crate::commands::stack::renames::{self, Renames};
 use crate::commands::stack::rollback_record::{Previous, Record, before_removal, last_good_spec};
 use crate::commands::stack::selection::Selection;
-use crate::commands::stack::{belongs, discovery};
 
 /// The flags of a deployment that shape its plan.
 #[derive(Debug, Clone, Default)]
@@ -63,11 +61,10 @@ pub(crate) fn plan(
         }
     }
     plan.warnings.extend(binds.remarks.warnings);
-    plan.warnings.extend(discovery::sentinel_warning(&stack));
     plan.warnings
         .extend(exposed_secrets::check(&stack, cluster)?);
 
-    plan_networks(&stack, cluster, &mut plan);
+    networks::plan(&stack, cluster, &mut plan)?;
     let chosen = versions::choose(&stack, cluster, &mut plan);
 
     let sites = guard::sites(&stack);
@@ -268,43 +265,6 @@ fn stop_former_names(plan: &mut Plan, staying: &[&ServiceSpec]) {
             handover::stop_first(plan, index, former);
         }
     }
-}
-
-/// Plans the networks that do not exist. A network cannot be changed, so the others stay as they are.
-fn plan_networks(stack: &Stack, cluster: &Cluster, plan: &mut Plan) {
-    for wanted in &stack.networks {
-        let name = &wanted.name;
-        let Some(network) = cluster.networks.get(name) else {
-            plan.networks.push(wanted.clone());
-            continue;
-        };
-
-        if !belongs(&network.labels, &stack.name) {
-            plan.warnings.push(format!(
-                "network {name} exists outside of the stack and is used; mark it as external"
-            ));
-        } else if !has_settings(network, wanted) {
-            plan.warnings.push(format!(
-                "network {name} keeps its old settings; to change them, give it another name"
-            ));
-        }
-    }
-
-    // The cluster could otherwise assign a subnet to one network that a later one requests.
-    plan.networks
-        .sort_by_key(|network| network.ipam.config.is_empty());
-}
-
-/// Returns true if an existing network has the flags and subnets that the file requests.
-fn has_settings(network: &Network, wanted: &NetworkRequest) -> bool {
-    let has_subnets = wanted.ipam.config.iter().all(|wanted| {
-        let mut blocks = network.ipam.config.iter();
-        blocks.any(|block| block.subnet == wanted.subnet)
-    });
-    network.internal == wanted.internal
-        && network.attachable == wanted.attachable
-        && network.enable_ipv6 == wanted.enable_ipv6
-        && has_subnets
 }
 
 /// Returns the step that creates a service, updates it, or keeps it if it does not differ from the running one.

@@ -31,6 +31,11 @@ pub(crate) enum PlanError {
     WindowsText(String),
     #[error("network {name}: {source}")]
     InvalidNetwork { name: String, source: SpecError },
+    #[error(
+        "network {name} exists with another setting for {setting}, and a network cannot be changed; give it a new \
+         'name:' in the file, and its services move to the new network"
+    )]
+    ChangedNetwork { name: String, setting: &'static str },
     #[error("{kind} not found: {name}; run 'shoal {kind} create {name} FILE' to create it")]
     MissingFile { kind: &'static str, name: String },
     #[error(

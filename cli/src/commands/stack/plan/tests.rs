@@ -355,21 +355,3 @@ fn the_tutorials_file_gives_each_stack_a_database_of_its_own() {
     assert_eq!(volume("guestbook"), ["guestbook_db"]);
     assert_eq!(volume("staging"), ["staging_db"]);
 }
-
-#[test]
-fn a_deployed_network_cannot_get_or_lose_ipv6_and_the_plan_says_so() {
-    let file = |has_ipv6| {
-        format!("services: {{a: {{image: i}}}}\nnetworks: {{default: {{enable_ipv6: {has_ipv6}}}}}")
-    };
-    for (before, after) in [(false, true), (true, false), (true, true)] {
-        let mut fixture = Fixture::upgraded();
-        fixture.deploy(&file(before));
-
-        let warnings = fixture.plan(&file(after)).unwrap().warnings.concat();
-        assert_eq!(
-            warnings.contains("give it another name"),
-            before != after,
-            "{before} to {after}: {warnings}"
-        );
-    }
-}

@@ -12,7 +12,7 @@ use shoal_protocol::{Key, Kind, Level, NodeId, ObjectId, ServiceId, TaskId, Task
 use crate::membership::view::Health;
 use crate::network::allocator::shares::{count_free, is_nearly_full};
 use crate::network::overlay::addresses::AssignedAddresses;
-use crate::network::overlay::plan::{Templates, awaits_virtual_address};
+use crate::network::overlay::plan::{Templates, awaits_virtual_address, in_order};
 use crate::network::overlay::quarantine::Quarantine;
 use crate::network::overlay::standalone::{Standalone, Standalones};
 use crate::network::overlay::{self, Attachment, MTU_DEFAULT, Plan};
@@ -302,7 +302,8 @@ impl Assigner<'_> {
         // All networks are tried before the first error is returned, so that all missing addresses are requested at
         // once.
         let mut results = Vec::new();
-        for NetworkAttachment { target, .. } in networks {
+        let spec = self.store.service_spec(service);
+        for NetworkAttachment { target, .. } in in_order(networks, spec, self.store) {
             // Predefined networks, such as `host`, have no addresses that the cluster allocates.
             if NodeNetwork::named(target).is_some() {
                 continue;

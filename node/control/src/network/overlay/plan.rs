@@ -16,6 +16,7 @@ use shoal_protocol::value::{ServiceObject, SlotTask, TaskReport, Value};
 use shoal_protocol::{Key, Kind, Level, NodeId, ObjectId, Record, ServiceId, TaskId, TaskState};
 
 use super::addresses::{AssignedAddresses, node_owns};
+use super::names::{Caller, NameTable, StackNames, is_sentinel};
 use super::standalone::{self, Standalones};
 use super::{MTU_DEFAULT, Plan, PlannedNetwork, TASKS_PREFIX};
 use crate::membership::view::Health;
@@ -82,13 +83,34 @@ pub(crate) fn of_networks(
         return plan;
     }
 
+    let mut members: BTreeMap<ObjectId, Vec<_>> = BTreeMap::new();
     for (service, _, spec) in store.services() {
         for attachment in spec.networks() {
             if let Ok(id) = attachment.target.parse()
-                && let Some(network) = plan.networks.get_mut(&id)
+                && plan.networks.contains_key(&id)
             {
-                add_service(network, service, spec, id, attachment, store, health);
+                members
+                    .entry(id)
+                    .or_default()
+                    .push((service, spec, attachment));
             }
+        }
+    }
+    for (id, network) in &mut plan.networks {
+        let members = members.remove(id).unwrap_or_default();
+        let mut stacks = members.iter().map(|(_, spec, _)| spec.stack());
+        let is_shared = stacks.any(|stack| stack.unwrap_or_default() != network.stack);
+
+        for (service, spec, attachment) in members {
+            let names = add_service(network, service, spec, *id, attachment, store, health);
+            if is_shared {
+                let stack = spec.stack().unwrap_or_default().to_owned();
+                let own = network.by_stack.entry(stack).or_default();
+                merge(&mut own.names, names.names.clone());
+                merge(&mut own.hosts, names.hosts.clone());
+            }
+            merge(&mut network.names, names.names);
+            merge(&mut network.hosts, names.hosts);
         }
     }
 
@@ -147,7 +169,7 @@ fn add_networks(
     attachable
 }
 
-/// Adds the stack, the routes to itself and the DNS servers of each local task that is attached to a network.
+/// Adds the caller, the routes to itself and the DNS servers of each local task that is attached to a network.
 fn add_local_tasks(plan: &mut Plan, store: &Store, me: NodeId, templates: &Templates) {
     let attached: BTreeSet<TaskId> = plan
         .networks
@@ -160,16 +182,12 @@ fn add_local_tasks(plan: &mut Plan, store: &Store, me: NodeId, templates: &Templ
             continue;
         }
 
-        if let Some(spec) = store.service_spec(service) {
-            let stack = stack(&spec.labels);
-            if !stack.is_empty() {
-                plan.stacks.insert(task.id, stack);
-            }
-        }
-
         let template = templates
             .get(&task.id)
             .and_then(|template| template.as_deref().ok());
+        if let Some(spec) = store.service_spec(service) {
+            plan.callers.insert(task.id, caller(spec, template, store));
+        }
         if let Some(template) = template {
             add_routes_to_self(plan, service, task.id, template, store);
         }
@@ -185,6 +203,39 @@ fn add_local_tasks(plan: &mut Plan, store: &Store, me: NodeId, templates: &Templ
             plan.servers.insert(task.id, servers.to_vec());
         }
     }
+}
+
+/// Returns what decides the answers of a local task, which runs `template`.
+fn caller(spec: &ServiceSpec, template: Option<&TaskTemplate>, store: &Store) -> Caller {
+    let networks = template.map(|template| in_order(&template.networks, Some(spec), store));
+    let first = networks
+        .unwrap_or_default()
+        .into_iter()
+        .find_map(|attachment| store.object(Kind::Network, attachment.target.parse().ok()?));
+
+    Caller {
+        stack: stack(&spec.labels),
+        first_network: first.map(|head| head.name.clone()).unwrap_or_default(),
+        needs_task_addresses: is_sentinel(spec),
+    }
+}
+
+/// Returns a task's networks in the order of its interfaces: those of its service's stack come first.
+pub(crate) fn in_order<'a>(
+    networks: &'a [NetworkAttachment],
+    spec: Option<&ServiceSpec>,
+    store: &Store,
+) -> Vec<&'a NetworkAttachment> {
+    let stack_of = |attachment: &NetworkAttachment| {
+        let head = store.object(Kind::Network, attachment.target.parse().ok()?)?;
+        Some(stack(&NetworkRequest::read(&head.spec).ok()?.labels))
+    };
+
+    let mut ordered = Vec::from_iter(networks);
+    if let Some(own) = spec.and_then(ServiceSpec::stack) {
+        ordered.sort_by_cached_key(|attachment| stack_of(attachment).as_deref() != Some(own));
+    }
+    ordered
 }
 
 /// Lets a task of this node reach itself by the names of its service, even while it is not healthy.
@@ -221,8 +272,10 @@ fn add_routes_to_self(
 
         let names = attachment.aliases.iter().chain(spec.map(|spec| &spec.name));
         for name in names.map(|name| name.to_ascii_lowercase()) {
-            // An alias that other services share keeps resolving to all of them.
-            let mut addresses = network.names.get(&name).into_iter().flatten();
+            // An alias that other services of its stack share keeps resolving to all of them.
+            let tables = network.tables(spec.and_then(ServiceSpec::stack));
+            let addresses = tables.and_then(|(names, _)| names.get(&name));
+            let mut addresses = addresses.into_iter().flatten();
             let is_alone =
                 addresses.all(|other| *other == address || Some(other) == virtual_address);
             if (may_listen && is_alone) || check.is_some_and(|check| check.calls_host(&name)) {
@@ -291,7 +344,7 @@ fn is_newest_replica(store: &Store, id: TaskId, report: &TaskReport) -> bool {
         && newest.is_some_and(|task| task.id == id && task.desired <= TaskState::Running)
 }
 
-/// Adds a service's names and virtual address, and the names of its tasks, to the network `id`.
+/// Adds a service's virtual address and tasks to the network `id`. Returns their names.
 fn add_service(
     network: &mut PlannedNetwork,
     service: ServiceId,
@@ -300,7 +353,11 @@ fn add_service(
     attachment: &NetworkAttachment,
     store: &Store,
     health: &impl Fn(NodeId) -> Health,
-) {
+) -> StackNames {
+    let StackNames {
+        mut names,
+        mut hosts,
+    } = StackNames::default();
     let container_prefix = compose_container_prefix(spec, attachment);
     let mut by_readiness: BTreeMap<Readiness, BTreeSet<Ipv4Addr>> = BTreeMap::new();
     for endpoint in endpoints::of_service(service, store, health) {
@@ -323,22 +380,18 @@ fn add_service(
         }
 
         let name = format!("{}.{slot}.{}", spec.name, task.id);
-        add_name(network, &name, [address]);
+        add_name(&mut names, &name, [address]);
 
         let compose_name = match (&container_prefix, slot) {
             (Some(prefix), SlotName::Replica(number)) => Some(format!("{prefix}-{number}")),
             _ => None,
         };
-        let hosts = host_names(service, spec, slot, task, store);
-        for host in hosts
+        let host_names = host_names(service, spec, slot, task, store);
+        for host in host_names
             .chain(short_id(&report.container_id))
             .chain(compose_name)
         {
-            network
-                .hosts
-                .entry(host.to_ascii_lowercase())
-                .or_default()
-                .insert(address);
+            add_name(&mut hosts, &host, [address]);
         }
 
         network.tasks.insert(address, name);
@@ -363,9 +416,9 @@ fn add_service(
     };
 
     for name in attachment.aliases.iter().chain([&spec.name]) {
-        add_name(network, name, resolved.iter().copied());
+        add_name(&mut names, name, resolved.iter().copied());
         add_name(
-            network,
+            &mut names,
             &format!("{TASKS_PREFIX}{name}"),
             tasks.iter().copied(),
         );
@@ -374,6 +427,7 @@ fn add_service(
     if let Some(address) = virtual_address {
         network.services.insert(address, tasks);
     }
+    StackNames { names, hosts }
 }
 
 /// Returns true if the managers have yet to give a service its virtual address in a network that has room for it.
@@ -475,16 +529,15 @@ fn short_id(container: &str) -> Option<String> {
 }
 
 /// Adds addresses to a name. Several services may share an alias, which then resolves to all of them.
-fn add_name(
-    network: &mut PlannedNetwork,
-    name: &str,
-    addresses: impl IntoIterator<Item = Ipv4Addr>,
-) {
-    network
-        .names
-        .entry(name.to_ascii_lowercase())
-        .or_default()
-        .extend(addresses);
+fn add_name(table: &mut NameTable, name: &str, addresses: impl IntoIterator<Item = Ipv4Addr>) {
+    let entry = table.entry(name.to_ascii_lowercase()).or_default();
+    entry.extend(addresses);
+}
+
+fn merge(table: &mut NameTable, added: NameTable) {
+    for (name, mut addresses) in added {
+        table.entry(name).or_default().append(&mut addresses);
+    }
 }
 
 /// Returns the networks in which a service has a virtual address: its own, and `ingress` if it publishes ports there.

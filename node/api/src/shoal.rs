@@ -11,7 +11,7 @@ use crate::swarm::{nodes, secrets_configs};
 use crate::{Api, logs};
 
 pub(crate) mod built_images;
-mod cluster_secret;
+pub(crate) mod cluster_secret;
 mod disks;
 mod host_paths;
 mod http_routes;

@@ -13,6 +13,16 @@ pub const SHARDS: u8 = 16;
 /// Upper bound on the voters of a cluster.
 pub const VOTERS_MAX: usize = 7;
 
+/// Returns the number of voters for a number of managers. It is odd, as one more voter would tolerate no more failures.
+pub fn voter_count(managers: usize) -> usize {
+    match managers {
+        0..=2 => 1,
+        3 | 4 => 3,
+        5 | 6 => 5,
+        _ => VOTERS_MAX,
+    }
+}
+
 /// Names a lease: the catalog lease, which orders all writes of users, or a shard's lease, which schedules the slots of
 /// its services.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

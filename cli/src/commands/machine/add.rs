@@ -15,7 +15,6 @@ use super::package::PackageArgs;
 use super::reachability::{check_inbound, private_address, reachable_managers};
 use crate::client::{Client, Remote, escape};
 use crate::commands::cluster::node_loss;
-use crate::commands::swarm::cluster_secret;
 use crate::error::CliError;
 use crate::output::print;
 use crate::table::printable;
@@ -30,10 +29,10 @@ pub(crate) struct AddArgs {
     /// of its default route]
     #[arg(long, value_name = "IP|INTERFACE[:PORT]")]
     advertise_addr: Option<String>,
-    /// Join as a manager, which is the default in a cluster of peers
+    /// Join as a manager, which is the default; promote a machine that is a worker already
     #[arg(long)]
     manager: bool,
-    /// Join as a worker, which is the default in other clusters
+    /// Join as a worker, which gets only the secrets of its own tasks
     #[arg(long, conflicts_with = "manager")]
     worker: bool,
     /// Accept a machine that other nodes cannot connect to, as behind NAT
@@ -131,7 +130,7 @@ async fn add(
     host.mention_kept_address(args.advertise_addr.as_deref());
     host.provision(&args.packages, cluster.level).await?;
     if !host.facts.is_member() {
-        join(client, &cluster, &mut host, managers, args).await?;
+        join(&cluster, &mut host, managers, args).await?;
     }
 
     let path = format!("/nodes/{}", escape(&host.facts.node));
@@ -172,18 +171,16 @@ async fn add(
 
 /// Joins a machine to the cluster through `managers`, and records its node ID in its facts.
 async fn join(
-    client: &Client,
     cluster: &Cluster,
     host: &mut Host,
     managers: Vec<String>,
     args: &AddArgs,
 ) -> Result<(), CliError> {
-    let is_manager = args.manager || !args.worker && cluster_secret::read(client).await?.is_some();
     let tokens = cluster.swarm.join_tokens.clone().unwrap_or_default();
-    let join_token = if is_manager {
-        tokens.manager
-    } else {
+    let join_token = if args.worker {
         tokens.worker
+    } else {
+        tokens.manager
     };
     let advertise_addr = match &args.advertise_addr {
         Some(given) => Some(given.clone()),

@@ -11,13 +11,14 @@ use super::cluster::Cluster;
 use super::host::Host;
 use crate::client::{Client, Remote, Target, escape};
 use crate::commands::node;
-use crate::commands::swarm::{cluster_secret, leave};
+use crate::commands::swarm::leave;
 use crate::commands::volume::left_behind;
 use crate::context::{ContextStore, KnownMachine};
 use crate::error::CliError;
 use crate::output::print;
 
 mod evacuate;
+mod voters;
 
 /// Flags of `machine rm`.
 #[derive(Debug, clap::Args)]
@@ -28,7 +29,7 @@ pub(crate) struct RmArgs {
     /// Delete the standby copies, and the volumes that are left in /var/lib/shoal
     #[arg(long)]
     delete_data: bool,
-    /// Continue even if tasks or volumes cannot move; on the last machine, delete the cluster
+    /// Continue even if tasks or volumes cannot move, or fewer voters remain; on the last machine, delete the cluster
     #[arg(short, long)]
     force: bool,
     /// Node that gets the volumes [default: the one with the most free disk space that accepts their tasks]
@@ -97,6 +98,7 @@ async fn remove_from_cluster(
     };
 
     if !args.force {
+        voters::check(&cluster.nodes, node).map_err(|loss| host.shell.error(loss.to_string()))?;
         check_standalone_containers(host, node).await?;
     }
     evacuate::run(client, host, node, args).await?;
@@ -156,9 +158,6 @@ async fn demote(client: &Client, host: &Host) -> Result<(), CliError> {
         host.shell.report(
             "demoted; the cluster's keys and join tokens are replaced, so make a new backup",
         );
-        if cluster_secret::exists(client).await {
-            cluster_secret::warn_of_former_manager(&host.shell.name);
-        }
     }
 
     host.wait(async || {

@@ -13,7 +13,7 @@ use crate::output::print;
 /// Flags of `node rm`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct RmArgs {
-    /// Force remove a node from the swarm
+    /// Force remove a node from the swarm, and replace the cluster secret
     #[arg(short, long)]
     force: bool,
     /// Node names or IDs
@@ -33,14 +33,19 @@ pub(crate) async fn run(client: &Client, args: RmArgs) -> Result<(), CliError> {
             ),
             Err(_) => (Vec::new(), false), // the removal reports what is wrong
         };
-        let has_secret = is_manager && cluster_secret::exists(client).await;
+        let has_secret = cluster_secret::exists(client).await;
 
         client.delete(&format!("{path}{query}")).await?;
 
         for warning in warnings {
             eprintln!("{warning}");
         }
-        if has_secret {
+        if has_secret && args.force {
+            eprintln!(
+                "The cluster secret was replaced. Members need no secret; 'shoal cluster-secret' prints the new one \
+                 for machines that join later."
+            );
+        } else if has_secret && is_manager {
             cluster_secret::warn_of_former_manager(name);
         }
         print(&format!("{name}\n"))

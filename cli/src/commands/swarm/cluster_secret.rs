@@ -61,8 +61,8 @@ pub(crate) async fn exists(client: &Client) -> bool {
     matches!(read(client).await, Ok(Some(_)))
 }
 
-/// Warns that a former manager knows the cluster secret. The secret is not rotated automatically, because machines
-/// that are provisioned with it could no longer join.
+/// Warns that a former manager knows the cluster secret. Only a forced removal replaces it, because machines
+/// that are provisioned with it can then no longer join.
 pub(crate) fn warn_of_former_manager(name: &str) {
     eprintln!(
         "Note: {name} knows the cluster secret, with which any machine can join as a manager. Unless you still \

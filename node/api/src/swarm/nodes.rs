@@ -7,6 +7,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use axum::{Extension, Json};
 use serde::Deserialize;
+use shoal_protocol::NodeId;
 use shoal_protocol::docker_api::TlsInfo;
 use shoal_protocol::labels::{self, Place};
 use shoal_protocol::spec::NodeSpec;
@@ -15,6 +16,7 @@ use shoal_protocol::write::Write;
 use crate::server::caller::FromPeer;
 use crate::server::filters::Filters;
 use crate::server::query;
+use crate::shoal::cluster_secret;
 use crate::snapshot::{NodeView, Selector, SnapshotQuery};
 use crate::{Api, ApiError, Snapshot, render};
 
@@ -152,9 +154,26 @@ pub(crate) async fn remove(
 ) -> Result<StatusCode, ApiError> {
     let (_, node) = api.node(&name).await?;
     let force = query::is_true(query.force.as_deref());
-    api.backend
-        .write(Write::RemoveNode { id: node.id, force })
-        .await?;
-    api.wait_for_node(node.id, 0).await;
+
+    // A client that disconnects must not leave the node removed while it still knows the cluster secret.
+    let removal = tokio::spawn(remove_node(api, node.id, force)).await;
+    removal.map_err(|error| ApiError::internal(error.to_string()))??;
     Ok(StatusCode::OK)
+}
+
+/// Removes a node. A forced removal then replaces the cluster secret, of which the node can no longer learn.
+async fn remove_node(api: Api, id: NodeId, force: bool) -> Result<(), ApiError> {
+    api.backend.write(Write::RemoveNode { id, force }).await?;
+    api.wait_for_node(id, 0).await;
+    if !force {
+        return Ok(());
+    }
+
+    cluster_secret::replace_if_set(&api).await.map_err(|error| {
+        ApiError::unavailable(format!(
+            "node {id} is removed, but the cluster secret was not replaced: {}; run 'shoal cluster-secret --rotate' on \
+             another manager",
+            error.message
+        ))
+    })
 }

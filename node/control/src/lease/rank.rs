@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use shoal_protocol::NodeId;
-use shoal_protocol::peer::lease::{LeaseId, VOTERS_MAX, VoterSet};
+use shoal_protocol::peer::lease::{LeaseId, VoterSet, voter_count};
 
 /// Returns the number of `nodes` that rank before `me` as the holder of `lease`.
 pub(super) fn rank(lease: LeaseId, me: NodeId, nodes: &[NodeId]) -> usize {
@@ -24,8 +24,7 @@ pub(super) fn preferred_holder(
         .max_by_key(|&node| (lease.weight(node), node))
 }
 
-/// Returns the managers among `listed` that should vote: an odd number that depends on the number of managers, at most
-/// [`VOTERS_MAX`].
+/// Returns the managers among `listed` that should vote: as many as [`voter_count`] gives.
 ///
 /// A voter stays a voter while it is listed, even if it is down. Once it is in `lost`, which means that it has been
 /// down for a long time, a live manager replaces it, the lowest ID first. If there is no such manager, the set shrinks
@@ -80,14 +79,4 @@ pub fn desired_voters(
 
     members.sort_unstable();
     members
-}
-
-/// Returns the number of voters for a number of managers. It is odd, as one more voter would tolerate no more failures.
-fn voter_count(managers: usize) -> usize {
-    match managers {
-        0..=2 => 1,
-        3 | 4 => 3,
-        5 | 6 => 5,
-        _ => VOTERS_MAX,
-    }
 }

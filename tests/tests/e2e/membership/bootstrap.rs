@@ -207,9 +207,12 @@ fn remove_and_restart(lab: &Lab) -> Result<()> {
     removed.stop()?;
     let said = manager.run(&["node", "rm", "--force", "n4"])?;
     ensure!(
-        said.code == 0 && said.stderr.contains("cluster-secret --rotate"),
+        said.code == 0 && said.stderr.contains("'shoal cluster-secret' prints"),
         "{said:?}"
     );
+    let secret = manager.ok(&["cluster-secret"])?;
+    ensure!(secret != fs::read_to_string(lab.secret_file())?);
+
     removed.start()?;
     wait_until("it has learned of its removal", WAIT, || {
         Ok(removed.id().is_err())
@@ -224,13 +227,13 @@ fn remove_and_restart(lab: &Lab) -> Result<()> {
     ensure!(manager.json(&["node", "ls"])?.len() == 3);
 
     removed.stop()?;
-    wait_until("the secret is replaced", WAIT, || {
-        fs::write(
-            lab.secret_file(),
-            manager.ok(&["cluster-secret", "--rotate"])?,
-        )?;
-        Ok(true)
-    })?;
+    fs::remove_dir_all(removed.data_dir())?;
+    removed.start()?;
+    waits_for(removed, "secret")?;
+    ensure!(manager.json(&["node", "ls"])?.len() == 3);
+
+    removed.stop()?;
+    fs::write(lab.secret_file(), secret)?;
     removed.start()?;
     wait_ready(lab)
 }

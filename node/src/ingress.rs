@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::io;
-use std::net::{IpAddr, SocketAddr, SocketAddrV4};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -49,6 +49,7 @@ pub mod proxy_process;
 mod relay;
 mod shutdown;
 mod standalone;
+mod target;
 mod trunk;
 pub mod tunnel;
 mod udp;
@@ -62,8 +63,8 @@ use metrics::IngressMetrics;
 use permit::ConnectionPool;
 use port::Port;
 use proxy_process::ProxyProcess;
-use relay::Target;
 use shutdown::Phase;
+use target::{Target, Way};
 use tunnel::{Refusal, Request, TunnelError};
 use udp::Upstream;
 
@@ -423,7 +424,8 @@ impl IngressHandle {
             if published.transport == transport
                 && let Some(address) = self.local_address(route.backends.get(&task), port)
             {
-                return Some(self.shared.tunnel_target(request, address));
+                let client = request.client.map(|client| SocketAddr::new(client, 0));
+                return Some(self.shared.target(client, task, address));
             }
         }
 
@@ -664,24 +666,28 @@ impl Shared {
         self.flows.lock()
     }
 
-    /// Returns the source of a client's connection to a task; `None` for this node's own address. Only in host mode
-    /// does the client keep its port, since it may call several nodes from one port.
-    fn source(&self, client: SocketAddr, task: TaskId, address: IpAddr) -> Option<SocketAddrV4> {
-        match self.config.return_path.source(client.ip(), address) {
-            Source::Node => None,
-            Source::Client(source) if task == HOST_TASK => {
-                Some(SocketAddrV4::new(source, client.port()))
-            }
-            Source::Client(source) | Source::StandIn(source) => Some(SocketAddrV4::new(source, 0)),
-        }
-    }
+    /// Returns how to connect to the local task at `address`, so that it sees `client`. Without a client it sees this
+    /// node's address. Only in host mode does the client keep its port, since it may call several nodes from one port.
+    fn target(&self, client: Option<SocketAddr>, task: TaskId, address: SocketAddr) -> Target {
+        let Some(client) = client else {
+            return Target::from(address);
+        };
+        let return_path = &self.config.return_path;
+        let port = if task == HOST_TASK { client.port() } else { 0 };
 
-    /// Returns how to connect to the local task at `address` for a tunnel's request.
-    fn tunnel_target(&self, request: Request, address: SocketAddr) -> Target {
-        let source = request
-            .client
-            .and_then(|client| self.source(SocketAddr::new(client, 0), request.task, address.ip()));
-        Target { address, source }
+        let source = match return_path.source(client.ip(), address.ip()) {
+            Source::Node => None,
+            Source::Client(source) => Some((source, port).into()),
+            Source::StandIn(source) => Some((source, 0).into()),
+        };
+        let ipv6_way = return_path.ipv6_way(client.ip(), address.ip());
+        Target {
+            ipv4: Way { address, source },
+            ipv6: ipv6_way.map(|(source, destination)| Way {
+                address: (destination, address.port()).into(),
+                source: Some((source, port).into()),
+            }),
+        }
     }
 
     fn set_port_error(&self, port: PublishedPort, error: String) {

@@ -50,6 +50,11 @@ pub fn has_ipv6() -> bool {
     Path::new("/proc/sys/net/ipv6/conf").exists()
 }
 
+/// Returns the family of nftables rules that covers everything that this kernel forwards: `inet` needs IPv6.
+pub fn nft_family() -> &'static str {
+    if has_ipv6() { "inet" } else { "ip" }
+}
+
 /// Returns the SHA-256 digest of a string as 64 hexadecimal digits. Interface names use a prefix of it, because an ID
 /// does not fit into their 15 characters.
 pub fn digest(text: &str) -> String {

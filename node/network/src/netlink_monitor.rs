@@ -17,9 +17,9 @@ use tokio::time::{Instant, sleep_until};
 /// Multicast group bit for all nftables changes. Source: `linux/netfilter/nfnetlink.h`, `NFNLGRP_NFTABLES`.
 const NFTABLES: u32 = 1 << 6;
 
-/// Multicast group bits for changes of IPv4 routes, routing rules and settings. Source: `linux/rtnetlink.h`,
-/// `RTNLGRP_IPV4_ROUTE`, `RTNLGRP_IPV4_RULE` and `RTNLGRP_IPV4_NETCONF`.
-const ROUTING: u32 = 1 << 6 | 1 << 7 | 1 << 23;
+/// Multicast group bits for changes of routing rules, and of IPv4 routes and settings. Source: `linux/rtnetlink.h`,
+/// `RTNLGRP_IPV4_ROUTE`, `RTNLGRP_IPV4_RULE`, `RTNLGRP_IPV6_RULE` and `RTNLGRP_IPV4_NETCONF`.
+const ROUTING: u32 = 1 << 6 | 1 << 7 | 1 << 18 | 1 << 23;
 
 /// Multicast group bits for changes of interfaces and their addresses. Source: `linux/rtnetlink.h`, `RTNLGRP_LINK`,
 /// `RTNLGRP_IPV4_IFADDR` and `RTNLGRP_IPV6_IFADDR`.

@@ -54,6 +54,7 @@ use paths::SharedPaths;
 use plan_merge::PlanParts;
 use router::Container;
 use router_thread::{AttachmentChange, NETWORK_UNUSED, Request};
+pub(crate) use uplink::ipv6::Ipv6Uplink;
 pub use uplink::ipv6::ipv6_uplink_name;
 
 pub use crate::interfaces::ipv6_of;
@@ -167,7 +168,13 @@ impl Overlay {
 
     /// Reconciles the router with the plan for the cluster's networks. Returns immediately.
     pub fn apply(&self, plan: Plan) {
-        self.change(|parts| parts.cluster = Some(Arc::new(without_unsupported_ipv6(plan))));
+        let mut plan = without_unsupported_ipv6(plan);
+        self.change(|parts| {
+            if let Some(earlier) = &parts.cluster {
+                plan.inherit_callers(earlier);
+            }
+            parts.cluster = Some(Arc::new(plan));
+        });
     }
 
     /// Reconciles the router with the plan for this node's local networks. Returns immediately.

@@ -5,7 +5,7 @@
 //! they also work without nftables. All nodes of a host share these rules.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::os::fd::AsFd;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -13,34 +13,31 @@ use std::time::Duration;
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::{IpBindAddressNoPort, IpTransparent, Mark};
 use parking_lot::RwLock;
-use rtnetlink::packet_route::AddressFamily;
+use rtnetlink::Handle;
 use rtnetlink::packet_route::address::AddressAttribute;
-use rtnetlink::packet_route::route::{RouteMessage, RouteProtocol, RouteScope, RouteType};
-use rtnetlink::packet_route::rule::{RuleAttribute, RuleMessage};
-use rtnetlink::{Handle, RouteMessageBuilder, RuleMessageBuilder};
 use rustix::io::Errno;
-use shoal_control::network::client_address::{Replies, Routing, Source, stand_ins};
+use shoal_control::network::client_address::{Replies, Routing, Source};
+use shoal_control::network::overlay::Plan;
+use shoal_protocol::NodeId;
 use shoal_protocol::network::subnet::Subnet;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::kernel::{EEXIST, ESRCH, ignore_errno, nft};
+use crate::kernel::{nft, nft_family};
 use crate::netlink_dump::dump;
 use crate::netlink_monitor::NetlinkMonitor;
+use crate::overlay::Ipv6Uplink;
+
+mod routes;
+
+use routes::{add_routes, ipv4_routing, ipv6_routing, remove_routes};
 
 /// Firewall mark of the connections, and the number of their replies' routing table. It is arbitrary.
 const MARK: u32 = 2378;
 
-/// Family and name of the nftables table.
-const TABLE: &str = "ip shoal-replies";
-
-/// Numbers of the kernel's own routing tables. Source: `linux/rtnetlink.h`, `RT_TABLE_MAIN` and `RT_TABLE_LOCAL`.
-const MAIN_TABLE: u32 = 254;
-const LOCAL_TABLE: u32 = 255;
-
-/// Index of the loopback interface in every network namespace.
-const LOOPBACK: u32 = 1;
+/// Name of the nftables table.
+const TABLE: &str = "shoal-replies";
 
 /// Interval at which the nftables rules are checked even without a change notification.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
@@ -95,9 +92,26 @@ impl ReturnPath {
         self.0.routing.read().source(client, task)
     }
 
-    /// Replaces the subnets of the overlay networks that have containers on this node.
-    pub fn set_overlay_subnets(&self, subnets: Vec<Subnet>) {
-        self.0.routing.write().overlay_subnets = subnets;
+    /// Returns the source and the destination of a connection by which the task at `task` sees an IPv6 client's own
+    /// address. `None` if there is no such way.
+    pub fn ipv6_way(&self, client: IpAddr, task: IpAddr) -> Option<(Ipv6Addr, Ipv6Addr)> {
+        self.0.routing.read().ipv6_way(client, task)
+    }
+
+    /// Takes the overlay networks of a node from its plan.
+    pub fn set_networks(&self, node: NodeId, plan: &Plan) {
+        let uplink = Ipv6Uplink::of(node);
+        let tasks = plan.ipv6_tasks.iter();
+        let entrances = tasks.map(|(task, inside)| (*task, uplink.entrance(*inside)));
+
+        let mut routing = self.0.routing.write();
+        routing.overlay_subnets = plan
+            .networks
+            .values()
+            .map(|network| network.subnet)
+            .collect();
+        routing.ipv6_tasks = entrances.collect();
+        routing.ipv6_router = Some(uplink.router());
     }
 
     /// Returns a message for operators if tasks do not see the addresses of their clients.
@@ -110,9 +124,12 @@ impl ReturnPath {
         let Some(kernel) = self.0.kernel.lock().await.take() else {
             return Ok(());
         };
-        self.0.routing.write().replies = Replies::ToNode;
+        let routing = std::mem::take(&mut *self.0.routing.write());
 
-        remove_routes(&kernel.handle).await?;
+        remove_routes(&kernel.handle, ipv4_routing()).await?;
+        if routing.has_ipv6_replies {
+            remove_routes(&kernel.handle, ipv6_routing()).await?;
+        }
         if kernel.marks.is_ok() {
             nft(&delete_table()).await?;
         }
@@ -122,7 +139,8 @@ impl ReturnPath {
 
 /// Binds a socket to an address of another host, so that a task sees that address. Port 0 lets `connect` choose a port.
 /// So does a port that is in use here.
-pub fn bind(socket: &impl AsFd, source: SocketAddrV4) -> io::Result<()> {
+pub fn bind(socket: &impl AsFd, source: SocketAddr) -> io::Result<()> {
+    // The options for IPv4 also apply to an IPv6 socket.
     setsockopt(socket, IpTransparent, &true)?;
     setsockopt(socket, Mark, &MARK)?;
 
@@ -136,10 +154,7 @@ pub fn bind(socket: &impl AsFd, source: SocketAddrV4) -> io::Result<()> {
     }
 
     setsockopt(socket, IpBindAddressNoPort, &true)?;
-    Ok(rustix::net::bind(
-        socket,
-        &SocketAddrV4::new(*source.ip(), 0),
-    )?)
+    Ok(rustix::net::bind(socket, &SocketAddr::new(source.ip(), 0))?)
 }
 
 /// Repairs the rules after each notification, until the return path is dropped.
@@ -171,7 +186,9 @@ impl State {
             return;
         };
 
-        kernel.routes = add_routes(&kernel.handle).await;
+        kernel.routes = add_routes(&kernel.handle, &ipv4_routing()).await;
+        // This fails on a machine without IPv6, where nothing needs it.
+        let ipv6_routes = add_routes(&kernel.handle, &ipv6_routing()).await;
         if checks_marks {
             kernel.marks = add_marks().await;
         }
@@ -185,7 +202,10 @@ impl State {
             (Ok(()), Err(error)) => (Replies::ToStandIns, Some(error)),
             (Err(error), _) => (Replies::ToNode, Some(error)),
         };
-        self.routing.write().replies = replies;
+        let mut routing = self.routing.write();
+        routing.replies = replies;
+        routing.has_ipv6_replies = ipv6_routes.is_ok() && kernel.marks.is_ok();
+        drop(routing);
 
         let failure = error.map(|error| {
             format!("tasks of this node do not see the addresses of their clients: {error}")
@@ -199,13 +219,14 @@ impl State {
 
 /// Creates the nftables table, unless it is complete.
 async fn add_marks() -> io::Result<()> {
-    let listed = nft(&format!("list table {TABLE}\n")).await;
+    let table = format!("{} {TABLE}", nft_family());
+    let listed = nft(&format!("list table {table}\n")).await;
     if listed.is_ok_and(|rules| rules.matches("mark set").count() == 2) {
         return Ok(());
     }
 
     let commands = format!(
-        "{}table {TABLE} {{\n\
+        "{}table {table} {{\n\
          chain output {{ type filter hook output priority -150; meta mark {MARK} ct mark set {MARK}; }}\n\
          chain prerouting {{ type filter hook prerouting priority -150; ct mark {MARK} meta mark set {MARK}; }}\n}}\n",
         delete_table()
@@ -215,66 +236,8 @@ async fn add_marks() -> io::Result<()> {
 
 /// Returns the commands that remove the nftables table, even if it does not exist.
 fn delete_table() -> String {
-    format!("table {TABLE}\ndelete table {TABLE}\n")
-}
-
-/// Adds the routes and routing rules that are missing.
-async fn add_routes(handle: &Handle) -> io::Result<()> {
-    for route in routes() {
-        ignore_errno(EEXIST, handle.route().add(route).execute().await)?;
-    }
-    for rule in rules() {
-        ignore_errno(EEXIST, handle.rule().add(rule).execute().await)?;
-    }
-    Ok(())
-}
-
-async fn remove_routes(handle: &Handle) -> io::Result<()> {
-    let request = || handle.rule().dump().match_family(AddressFamily::Inet);
-    let rules = dump(|| request().execute()).await;
-    for rule in rules.map_err(io::Error::other)? {
-        if rule.attributes.contains(&RuleAttribute::FwMark(MARK)) {
-            let removed = handle.rule().del(rule).execute().await;
-            ignore_errno(-libc::ENOENT, removed)?;
-        }
-    }
-
-    for route in routes() {
-        ignore_errno(ESRCH, handle.route().del(route).execute().await)?;
-    }
-    Ok(())
-}
-
-/// Returns the routing rules for marked packets. Those of this host take their usual route, and so does the reverse
-/// path filter's lookup if `src_valid_mark` is set. All others are replies.
-fn rules() -> [RuleMessage; 2] {
-    let marked = || {
-        // systemd-networkd removes the rules of other programs, except those of this protocol.
-        RuleMessageBuilder::<Ipv4Addr>::new()
-            .fw_mark(MARK)
-            .protocol(RouteProtocol::Kernel)
-    };
-    let outgoing = marked().input_interface("lo").table_id(MAIN_TABLE);
-    let replies = marked().table_id(MARK);
-    [
-        outgoing.priority(MARK - 1).build(),
-        replies.priority(MARK).build(),
-    ]
-}
-
-/// Returns the routes that deliver marked replies, and all packets for stand-ins, locally.
-fn routes() -> [RouteMessage; 2] {
-    let local = |table| {
-        RouteMessageBuilder::<Ipv4Addr>::new_static()
-            .table_id(table)
-            .output_interface(LOOPBACK)
-            .kind(RouteType::Local)
-            .scope(RouteScope::Host)
-            .protocol(RouteProtocol::Kernel)
-    };
-    let block = stand_ins();
-    let to_stand_ins = local(LOCAL_TABLE).destination_prefix(block.host(0), block.prefix());
-    [local(MARK).build(), to_stand_ins.build()]
+    let family = nft_family();
+    format!("table {family} {TABLE}\ndelete table {family} {TABLE}\n")
 }
 
 /// Lists the IPv4 subnets of the machine's interfaces.

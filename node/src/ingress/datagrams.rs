@@ -7,12 +7,13 @@
 use std::cell::RefCell;
 use std::io;
 
+use rustix::net::sockopt::{Ipv4PathMtuDiscovery, set_ip_mtu_discover};
 use rustix::net::{RecvFlags, SendFlags, SocketType};
 use shoal_protocol::codec::CodecError;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, Interest};
 use tokio::net::UdpSocket;
 
-use super::relay::Target;
+use super::target::Target;
 use super::tunnel::{self, Refusal, Request, TunnelError};
 
 /// Maximum size of a UDP datagram over IPv4, in bytes (RFC 768, RFC 791). A longer one on a stream is an error.
@@ -29,8 +30,12 @@ thread_local! {
 
 /// Returns a socket that sends to a task and receives only from it.
 pub(super) fn connect(task: Target) -> io::Result<UdpSocket> {
-    let socket = task.socket(SocketType::DGRAM)?;
-    rustix::net::connect(&socket, &task.address)?;
+    let socket = task.ipv4.socket(SocketType::DGRAM)?;
+    if task.ipv4.address.is_ipv4() {
+        // The task's network may have a smaller MTU than the client's. Its router then has to fragment.
+        set_ip_mtu_discover(&socket, Ipv4PathMtuDiscovery::DONT)?;
+    }
+    rustix::net::connect(&socket, &task.ipv4.address)?;
     UdpSocket::from_std(socket.into())
 }
 

@@ -23,7 +23,6 @@ use super::forwarders::LoadGuard;
 use super::metrics::{BackendCounts, PortMetrics};
 use super::permit::{self, Permit};
 use super::port::{FirstByteWait, Port, SelectedBackend};
-use super::relay::Target;
 use super::tunnel::{self, Refusal, TunnelError};
 use super::{Shared, TunnelStream, relay};
 use crate::connection_tracker::Connection;
@@ -282,9 +281,7 @@ async fn connect_local(
     let connection = shared.config.tracker.connect(selected.task);
     let connection = connection.ok_or(TunnelError::Refused(Refusal::NoSuchTask))?;
     let address = SocketAddr::new(selected.backend.address, selected.backend.port);
-    let source = client.and_then(|client| shared.source(client, selected.task, address.ip()));
-
-    let task = relay::dial(Target { address, source }).await?;
+    let task = relay::dial(shared.target(client, selected.task, address)).await?;
     Ok(Upstream::Task(task, connection))
 }
 

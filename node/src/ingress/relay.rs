@@ -1,8 +1,7 @@
 //! Relays bytes between two streams until both directions have ended.
 
 use std::io;
-use std::net::{SocketAddr, SocketAddrV4};
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::AsFd;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -10,13 +9,14 @@ use std::time::Duration;
 use futures::FutureExt;
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::io::Errno;
+use rustix::net::SocketType;
 use rustix::net::sockopt::set_tcp_cork;
-use rustix::net::{AddressFamily, SocketFlags, SocketType};
-use shoal_network::return_path;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, Interest};
 use tokio::net::TcpStream;
 use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tracing::trace;
+
+use super::target::{Target, Way};
 
 /// Initial size of the buffer for one direction. Small, as there may be thousands of idle connections.
 const BUFFER_MIN: usize = 8 * 1024;
@@ -34,49 +34,26 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of unanswered probes after which the connection is considered gone.
 const KEEPALIVE_PROBES: u32 = 6;
 
-/// A local task to connect to.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Target {
-    pub(super) address: SocketAddr,
-    /// The address that the task sees; `None` for one of this machine's own.
-    pub(super) source: Option<SocketAddrV4>,
-}
-
-impl From<SocketAddr> for Target {
-    fn from(address: SocketAddr) -> Self {
-        Self {
-            address,
-            source: None,
+/// Connects to a task, by IPv6 if it has a way for that and listens there.
+pub(super) async fn dial(target: Target) -> io::Result<TcpStream> {
+    if let Some(way) = target.ipv6 {
+        match connect(way).await {
+            Ok(stream) => return Ok(stream),
+            Err(error) => trace!(%error, "failed to connect to a task by IPv6; using IPv4"),
         }
     }
-}
-
-impl Target {
-    /// Creates a socket that has the source address, and is not connected yet.
-    pub(super) fn socket(&self, kind: SocketType) -> io::Result<OwnedFd> {
-        let family = match self.address {
-            SocketAddr::V4(_) => AddressFamily::INET,
-            SocketAddr::V6(_) => AddressFamily::INET6,
-        };
-        let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
-        let socket = rustix::net::socket_with(family, kind, flags, None)?;
-
-        if let Some(source) = self.source {
-            return_path::bind(&socket, source)?;
-        }
-        Ok(socket)
-    }
+    connect(target.ipv4).await
 }
 
 /// Connects to a task and sets the socket options.
 ///
 /// A local task usually accepts during the `connect` call itself. The socket is therefore polled immediately, and most
 /// connections need neither the runtime's reactor nor a timer.
-pub(super) async fn dial(target: Target) -> io::Result<TcpStream> {
-    let socket = target.socket(SocketType::STREAM)?;
+async fn connect(way: Way) -> io::Result<TcpStream> {
+    let socket = way.socket(SocketType::STREAM)?;
     set_socket_options(&socket);
 
-    let is_connected = match rustix::net::connect(&socket, &target.address) {
+    let is_connected = match rustix::net::connect(&socket, &way.address) {
         Ok(()) => true,
         Err(Errno::INPROGRESS) => is_writable(&socket),
         Err(error) => return Err(error.into()),

@@ -14,7 +14,8 @@ use shoal_protocol::codec::{self, CodecError};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::timeout;
 
-use super::relay::{self, Target};
+use super::relay;
+use super::target::Target;
 use crate::connection_tracker::Connection;
 
 /// Maximum size of a message in bytes. Longer ones are refused without reading them.

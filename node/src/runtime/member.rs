@@ -388,10 +388,9 @@ impl Member {
                 } => self.probe(node, address, request, timeout),
                 Action::MeasurePath { node, address } => self.measure_path(node, address),
                 Action::Overlay(plan) => {
-                    let subnets = plan.networks.values().map(|network| network.subnet);
                     self.shells
                         .return_path
-                        .set_overlay_subnets(subnets.collect());
+                        .set_networks(self.shells.node, &plan);
                     self.shells.overlay.apply(*plan);
                 }
                 Action::Volumes(plan) => {

@@ -57,6 +57,7 @@ pub fn new_bypasses(spec: &ServiceSpec, before: Option<&ServiceSpec>) -> Vec<Byp
 /// would bypass them. Otherwise undoing a bad version would open a site. Returns true if that changes the spec.
 pub fn keep_access(restored: &mut ServiceSpec, current: &ServiceSpec) -> bool {
     let is_changed = labels::keep_access_options(&mut restored.labels, &current.labels);
+    keep_routes_that_replaced_ports(restored, current);
 
     let dropped = new_bypasses(restored, Some(current));
     for Bypass { port, .. } in &dropped {
@@ -65,6 +66,29 @@ pub fn keep_access(restored: &mut ServiceSpec, current: &ServiceSpec) -> bool {
         labels.retain(|label, _| PortSettings::port_of(label) != Some(port.published()));
     }
     is_changed || !dropped.is_empty()
+}
+
+/// Gives `restored` each private route of `current` whose target it would serve through a public port alone.
+fn keep_routes_that_replaced_ports(restored: &mut ServiceSpec, current: &ServiceSpec) {
+    let mut with_routes = restored.clone();
+    let routes = labels::of_routes(&current.labels);
+    with_routes
+        .labels
+        .extend(routes.map(|(label, value)| (label.clone(), value.clone())));
+
+    for Bypass { port, .. } in new_bypasses(&with_routes, Some(current)) {
+        let route = format!("{}{}", labels::PREFIX, port.target_port);
+        if restored.labels.contains_key(&route) {
+            continue;
+        }
+
+        let options = format!("{route}.");
+        let kept = labels::of_routes(&current.labels)
+            .filter(|(label, _)| **label == route || label.starts_with(&options));
+        restored
+            .labels
+            .extend(kept.map(|(label, value)| (label.clone(), value.clone())));
+    }
 }
 
 fn is_private(route: &HttpRoute) -> bool {
@@ -125,6 +149,11 @@ mod tests {
         let mut restored = service("connections.8080=5", TO_ROUTE);
         assert!(keep_access(&mut restored, &private));
         assert_eq!(restored, private);
+
+        let mut without_route = service("", TO_ROUTE);
+        without_route.labels.clear();
+        assert!(keep_access(&mut without_route, &private));
+        assert_eq!(without_route, private);
 
         let stored = service("http.80.users=staff", TO_ROUTE);
         assert!(!keep_access(&mut stored.clone(), &stored));

@@ -2,6 +2,7 @@
 //!
 //! Programs grant access by that address, so a stranger must never appear with a private one.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use shoal_protocol::network::subnet::Subnet;
@@ -45,6 +46,12 @@ pub struct Routing {
     pub machine_subnets: Vec<Subnet>,
     /// Subnets of the overlay networks that have containers on this node.
     pub overlay_subnets: Vec<Subnet>,
+    /// True if replies to IPv6 clients come back to the node.
+    pub has_ipv6_replies: bool,
+    /// For each task with IPv6, the IPv6 address at which the node reaches it.
+    pub ipv6_tasks: BTreeMap<IpAddr, Ipv6Addr>,
+    /// The IPv6 address from which the node's own containers call it.
+    pub ipv6_router: Option<Ipv6Addr>,
 }
 
 impl Routing {
@@ -64,6 +71,20 @@ impl Routing {
             IpAddr::V4(client) => Source::StandIn(stand_in(client.to_bits().into())),
             IpAddr::V6(client) => Source::StandIn(stand_in(network_of(client))),
         }
+    }
+
+    /// Returns the source and the destination of a connection by which the task at `task` sees an IPv6 client's own
+    /// address. `None` if there is no such way.
+    pub fn ipv6_way(&self, client: IpAddr, task: IpAddr) -> Option<(Ipv6Addr, Ipv6Addr)> {
+        let IpAddr::V6(client) = client.to_canonical() else {
+            return None;
+        };
+        let is_routable = !client.is_loopback()
+            && !client.is_unicast_link_local()
+            && Some(client) != self.ipv6_router;
+
+        let destination = self.ipv6_tasks.get(&task)?;
+        (self.has_ipv6_replies && is_routable).then_some((client, *destination))
     }
 
     /// Returns whether a task's replies to `client` pass through its node. A task sends those for its own subnets
@@ -111,6 +132,7 @@ mod tests {
             replies,
             machine_subnets: subnets(&["192.168.1.0/24", "10.212.7.0/24", "172.17.0.0/16"]),
             overlay_subnets: subnets(&["10.248.0.0/24", "11.0.0.0/24"]),
+            ..Routing::default()
         };
         match routing.source(client.parse().unwrap(), task.parse().unwrap()) {
             Source::Node => "node".to_owned(),
@@ -145,6 +167,27 @@ mod tests {
         ] {
             let found = source(replies, client, task);
             assert_eq!(found, want, "{replies:?}: {client} to {task}");
+        }
+    }
+
+    #[test]
+    fn a_task_with_ipv6_sees_the_ipv6_clients_that_its_replies_can_reach() {
+        let routing = Routing {
+            has_ipv6_replies: true,
+            ipv6_tasks: BTreeMap::from([([10, 212, 7, 2].into(), "fd01::1:0:2".parse().unwrap())]),
+            ipv6_router: "fd01::2".parse().ok(),
+            ..Routing::default()
+        };
+        for (client, task, want) in [
+            ("2001:db8::9", 2, true),
+            ("2001:db8::9", 3, false),
+            ("::ffff:203.0.113.9", 2, false),
+            ("::1", 2, false),
+            ("fe80::9", 2, false),
+            ("fd01::2", 2, false),
+        ] {
+            let way = routing.ipv6_way(client.parse().unwrap(), [10, 212, 7, task].into());
+            assert_eq!(way.is_some(), want, "{client} to task {task}");
         }
     }
 

@@ -66,6 +66,9 @@ pub struct Plan {
     /// DNS servers for names that no network knows, for containers that do not use those of the machine. With an empty
     /// list such names are not looked up, since the container reaches nothing outside its networks.
     pub servers: BTreeMap<TaskId, Vec<String>>,
+    /// Local tasks that can respond to IPv6 clients: the address at which this node reaches each, with its IPv4 address
+    /// in its network with IPv6.
+    pub ipv6_tasks: BTreeMap<IpAddr, Ipv4Addr>,
     /// What decides the answers of each local task.
     pub callers: BTreeMap<TaskId, Caller>,
     /// True while this node can still be downgraded to version 0.1. The DNS server of that version needs port 53 of

@@ -25,7 +25,7 @@ use shoal_protocol::network::ipv6::Ipv6Subnet;
 use shoal_protocol::network::subnet::Subnet;
 
 use super::egress::{self, EGRESS_MARK, Egress};
-use super::tun;
+use super::{Ipv6Uplink, tun};
 
 /// The sets and maps of the table, with their declarations. All data that changes is in them.
 const SETS: [(&str, &str); 12] = [
@@ -84,7 +84,11 @@ struct Table {
 
 impl Rules {
     /// Derives the rules from the node's plan and its containers' egress mappings.
-    pub(super) fn new<'a>(plan: &Plan, mappings: impl IntoIterator<Item = &'a Egress>) -> Self {
+    pub(super) fn new<'a>(
+        plan: &Plan,
+        mappings: impl IntoIterator<Item = &'a Egress>,
+        uplink: Ipv6Uplink,
+    ) -> Self {
         let mut rules = Self::default();
         for mapping in mappings {
             rules.ipv4.add_egress(mapping);
@@ -94,6 +98,7 @@ impl Rules {
             rules.ipv4.add(network, &plan.gone, None);
             if network.ipv6.is_some() {
                 rules.ipv6.add(network, &plan.gone, network.ipv6);
+                rules.ipv6.add_entrances(network, uplink);
             }
         }
         rules
@@ -159,6 +164,15 @@ impl Table {
         self.extend("inside", [format!("{outside} : {inside}")]);
         self.extend("outside", [format!("{inside} : {outside}")]);
         self.extend("leaving", [format!("{inside} : {EGRESS_MARK}")]);
+    }
+
+    /// Adds the destination NAT by which the host reaches the IPv6 addresses of a network's local containers.
+    fn add_entrances(&mut self, network: &PlannedNetwork, uplink: Ipv6Uplink) {
+        let entrances = network.local_containers.keys().map(|address| {
+            let own = format_address(*address, network.ipv6);
+            format!("{} : {own}", uplink.entrance(*address))
+        });
+        self.extend("inside", entrances);
     }
 
     /// Adds the data of a network. In the IPv6 table, `ipv6` is the network's block.
@@ -425,7 +439,7 @@ mod tests {
 
     /// Returns the rules for virtual addresses with these tasks.
     fn rules(services: &[(u8, &[u8])]) -> Rules {
-        Rules::new(&plan(services, None), [])
+        Rules::new(&plan(services, None), [], Ipv6Uplink::of(NodeId(1)))
     }
 
     fn plan(services: &[(u8, &[u8])], ipv6: Option<&str>) -> Plan {
@@ -490,7 +504,11 @@ mod tests {
     #[test]
     fn ipv6_has_the_same_rules_for_its_own_addresses() {
         let ipv4 = rules(&[(254, &[2, 9])]);
-        let both = Rules::new(&plan(&[(254, &[2, 9])], Some("fd00:1::/64")), []);
+        let both = Rules::new(
+            &plan(&[(254, &[2, 9])], Some("fd00:1::/64")),
+            [],
+            Ipv6Uplink::of(NodeId(1)),
+        );
         let text = both.render();
         let added = text.strip_prefix(&ipv4.render()).unwrap();
         for line in [
@@ -515,7 +533,12 @@ mod tests {
             "the first network with IPv6"
         );
         assert_eq!(both.render_diff(&both), "");
-        let fewer = Rules::new(&plan(&[(254, &[2])], Some("fd00:1::/64")), []).render_diff(&both);
+        let fewer = Rules::new(
+            &plan(&[(254, &[2])], Some("fd00:1::/64")),
+            [],
+            Ipv6Uplink::of(NodeId(1)),
+        )
+        .render_diff(&both);
         assert!(
             fewer.contains(
                 "delete element ip6 shoal tasks { fd00:1::a00:1fe . 1 : fd00:1::a00:109 }\n"

@@ -21,6 +21,7 @@ use shoal_protocol::network::subnet::Subnet;
 use shoal_protocol::{NodeId, TaskId};
 use tokio::task::AbortHandle;
 
+use super::Ipv6Uplink;
 use super::egress::{self, Egress};
 use super::nftables::Rules;
 use super::{conntrack, namespace, tun};
@@ -48,6 +49,7 @@ pub(super) type Block = (IpAddr, u8);
 
 /// The router, as used by the thread in its namespace.
 pub(super) struct Router {
+    ipv6_uplink: Ipv6Uplink,
     handle: Handle,
     connection: AbortHandle,
     tunnel: u32,
@@ -89,6 +91,7 @@ impl Router {
             rules: None,
             containers: BTreeMap::new(),
             egress: BTreeMap::new(),
+            ipv6_uplink: Ipv6Uplink::of(node),
             gone: BTreeSet::new(),
             empty_vips: BTreeSet::new(),
         };
@@ -147,7 +150,7 @@ impl Router {
         }
 
         self.set_routes(plan).await?;
-        let rules = Rules::new(plan, self.egress.values());
+        let rules = Rules::new(plan, self.egress.values(), self.ipv6_uplink);
         self.set_rules(rules, is_resync).await?;
 
         self.delete_stale_connections(plan).await

@@ -4,6 +4,7 @@ use std::fs;
 use std::io;
 use std::net::Ipv4Addr;
 
+use rtnetlink::packet_route::IpProtocol;
 use rtnetlink::packet_route::route::RouteScope;
 use rtnetlink::{LinkBridgePort, LinkUnspec, RouteMessageBuilder, RuleMessageBuilder};
 use shoal_protocol::NodeId;
@@ -18,6 +19,9 @@ pub(super) mod ipv6;
 
 /// MTU of the link to the host, in bytes.
 const MTU: u16 = 1500;
+
+/// Priority of a routing rule for what the main table has no route to. Source: ip-rule(8).
+const AFTER_MAIN_TABLE: u32 = 32_768;
 
 impl HostNamespace {
     /// Connects the router to the node's bridge, or repairs the existing connection.
@@ -109,7 +113,16 @@ impl Router {
             .table_id(EGRESS_MARK)
             .priority(EGRESS_MARK)
             .build();
-        ignore_errno(EEXIST, self.handle().rule().add(rule).execute().await)
+        ignore_errno(EEXIST, self.handle().rule().add(rule).execute().await)?;
+
+        // The router's own errors have no mark. A sender beyond the host learns a network's MTU only from them.
+        let errors = RuleMessageBuilder::<Ipv4Addr>::new()
+            .input_interface("lo")
+            .ip_protocol(IpProtocol::Icmp)
+            .table_id(EGRESS_MARK)
+            .priority(AFTER_MAIN_TABLE)
+            .build();
+        ignore_errno(EEXIST, self.handle().rule().add(errors).execute().await)
     }
 }
 

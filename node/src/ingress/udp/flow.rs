@@ -21,7 +21,6 @@ use tracing::{debug, trace};
 
 use super::super::metrics::{BackendCounts, OpenConnection};
 use super::super::port::{Port, SelectedBackend};
-use super::super::relay::Target;
 use super::super::tunnel::{self, TunnelError};
 use super::super::{Shared, TunnelStream};
 use super::datagrams;
@@ -79,10 +78,8 @@ impl Path {
             return Ok(Self::Tunnel);
         }
 
-        let socket = datagrams::connect(Target {
-            address: SocketAddr::new(backend.address, backend.port),
-            source: shared.source(client, *task, backend.address),
-        })?;
+        let address = SocketAddr::new(backend.address, backend.port);
+        let socket = datagrams::connect(shared.target(Some(client), *task, address))?;
         Ok(Self::Task(Arc::new(socket)))
     }
 }

@@ -227,7 +227,7 @@ fn remove_and_restart(lab: &Lab) -> Result<()> {
     ensure!(manager.json(&["node", "ls"])?.len() == 3);
 
     removed.stop()?;
-    fs::remove_dir_all(removed.data_dir())?;
+    shoal_fs::remove_tree(&removed.data_dir())?;
     removed.start()?;
     waits_for(removed, "secret")?;
     ensure!(manager.json(&["node", "ls"])?.len() == 3);

@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io::{Read, Write};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -29,10 +29,11 @@ const TARGET: u16 = 7000;
 const STRANGER: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 9);
 
 /// Each service with its network, and the first of its two ports. The second one is in host mode.
-const SERVICES: [(&str, &str, u16); 3] = [
+const SERVICES: [(&str, &str, u16); 4] = [
     ("plain", "bridge", 8000),
     ("linked", "outer", 8010),
     ("shut", "inner", 8020),
+    ("both", "dual", 8030),
 ];
 
 /// A task on node 2, with sockets on its target port.
@@ -85,7 +86,9 @@ fn call_all(lab: &Lab) -> Result<()> {
             server.expect(&machine, (ipv4(node), port), |seen| seen.is_private())?;
         }
 
-        if network == "inner" {
+        if network == "dual" {
+            server.check_ipv6(&outside, port)?;
+        } else if network == "inner" {
             server.check_no_way_out(lab, &outside)?;
         } else {
             for node in [1, 2] {
@@ -110,7 +113,7 @@ fn set_up(lab: &Lab, outside: &Path) -> Result<()> {
     let firewall = "add table inet own; add chain inet own input { type filter hook input priority 0; policy drop; }; \
         add rule inet own input ct state established,related accept; \
         add rule inet own input meta l4proto ipv6-icmp accept; \
-        add rule inet own input th dport { 2377, 2378, 8000-8029 } accept; add rule inet own input iif lo accept";
+        add rule inet own input th dport { 2377, 2378, 8000-8039 } accept; add rule inet own input iif lo accept";
     for node in lab.nodes() {
         let machine = node.namespace().context("no namespace")?;
         output(&machine, &["nft", firewall])?;
@@ -126,7 +129,16 @@ fn set_up(lab: &Lab, outside: &Path) -> Result<()> {
     let shoal = lab.node(1).shoal();
     shoal.ok(&["network", "create", "-d", "overlay", "outer"])?;
     shoal.ok(&["network", "create", "-d", "overlay", "--internal", "inner"])?;
+    shoal.ok(&["network", "create", "-d", "overlay", "--ipv6", "dual"])?;
     Ok(())
+}
+
+fn listen(namespace: &Path, address: IpAddr) -> Result<TcpListener> {
+    let listener = in_namespace(Some(namespace), || {
+        Ok(TcpListener::bind((address, TARGET))?)
+    })?;
+    set_socket_timeout(&listener, Timeout::Recv, Some(LIMIT))?;
+    Ok(listener)
 }
 
 impl Server {
@@ -148,11 +160,9 @@ impl Server {
         let (namespace, _) = wait_for("the task runs", WAIT, || {
             namespace(text(&object(lab.node(1), &path)?[0], "ID"))
         })?;
-        let address = (Ipv4Addr::UNSPECIFIED, TARGET);
-        let (tcp, udp) = in_namespace(Some(&namespace), || {
-            Ok((TcpListener::bind(address)?, UdpSocket::bind(address)?))
-        })?;
-        set_socket_timeout(&tcp, Timeout::Recv, Some(LIMIT))?;
+        let any = IpAddr::from(Ipv4Addr::UNSPECIFIED);
+        let tcp = listen(&namespace, any)?;
+        let udp = in_namespace(Some(&namespace), || Ok(UdpSocket::bind((any, TARGET))?))?;
         udp.set_read_timeout(Some(LIMIT))?;
         Ok(Self {
             namespace,
@@ -203,7 +213,8 @@ impl Server {
         let client = in_namespace(Some(from), || Ok(UdpSocket::bind(any)?))?;
         client.connect(to)?;
         client.set_read_timeout(Some(LIMIT))?;
-        client.send(b"?")?;
+        // This fits into a packet between machines, but not into one of an overlay network.
+        client.send(&[0; 1440])?;
 
         loop {
             let (_, seen) = self.udp.recv_from(&mut [0])?;
@@ -212,6 +223,37 @@ impl Server {
                 return Ok(seen);
             }
         }
+    }
+
+    /// Makes the task listen on IPv6 too. It then sees its IPv6 clients, and still reaches its own port by IPv6.
+    fn check_ipv6(self, outside: &Path, port: u16) -> Result<()> {
+        let Self {
+            namespace,
+            tcp,
+            udp,
+        } = self;
+        drop(tcp);
+        let tcp = listen(&namespace, Ipv6Addr::UNSPECIFIED.into())?;
+        let server = Self {
+            namespace,
+            tcp,
+            udp,
+        };
+
+        for (node, port) in [(1, port), (2, port), (2, port + 1)] {
+            let to = SocketAddr::from((network::SHOAL.address_v6(node), port));
+            let (seen, _) = wait_for("a call passes", WAIT, || {
+                server.by_tcp(outside, to).map(Some)
+            })?;
+            ensure!(
+                seen.ip() == network::SHOAL.address_v6(254),
+                "a call of {to} comes from {seen}"
+            );
+            wait_for("its own call passes", WAIT, || {
+                server.by_tcp(&server.namespace, to).map(Some)
+            })?;
+        }
+        Ok(())
     }
 
     /// Checks that the task reaches neither its own machine, nor another, nor a stranger.

@@ -69,6 +69,14 @@ networks: {{edge: {{external: true}}}}"
                     .all(|peer| first.contains(&format!(" {peer}/"))),
             "{peers:?} is not {first}"
         );
+
+        if stack == "preview" {
+            shoal.ok(&["service", "rm", "preview_db"])?;
+            wait_until("the removed service has no address", WAIT, || {
+                Ok(web.resolve("tasks.db")?.is_none())
+            })?;
+            ensure!(web.resolve("db")?.is_none() && web.resolve("shop_db")?.is_some());
+        }
     }
     Ok(())
 }

@@ -20,7 +20,7 @@ use rtnetlink::packet_route::link::{InfoKind, LinkAttribute, LinkInfo, LinkMessa
 use rtnetlink::packet_route::route::{RouteMessage, RouteProtocol, RouteScope};
 use rtnetlink::{RouteMessageBuilder, RuleMessageBuilder};
 use shoal_control::limits::backoff;
-use shoal_network::kernel::{EEXIST, ESRCH, has_ipv6, ignore_errno, name_of_link, nft};
+use shoal_network::kernel::{EEXIST, ESRCH, ignore_errno, name_of_link, nft, nft_family};
 use shoal_network::netlink_monitor::NetlinkMonitor;
 use shoal_network::overlay::ipv6_uplink_name;
 use shoal_protocol::network::subnet::Subnet;
@@ -205,7 +205,7 @@ impl Network {
     /// Reads the state of the host. `before` is the last known forwarding mode.
     async fn inspect_host(&self, before: Option<Forwarding>) -> io::Result<HostState> {
         let is_forwarding = is_forwarding()?;
-        let list_own = format!("list table {} {}\n", family(), table_name(self.node));
+        let list_own = format!("list table {} {}\n", nft_family(), table_name(self.node));
         let own = listing(nft(&list_own).await)?;
         let chain = Chain::read(&listing(nft("list chain ip filter FORWARD\n").await)?);
         let forwarding = Forwarding::detect(is_forwarding, before, &chain);
@@ -334,14 +334,9 @@ fn is_forwarding() -> io::Result<bool> {
     Ok(fs::read_to_string(FORWARDING)?.trim() != "0")
 }
 
-/// Returns the family of nftables rules that covers everything that this kernel forwards: `inet` needs IPv6.
-fn family() -> &'static str {
-    if has_ipv6() { "inet" } else { "ip" }
-}
-
 /// Returns the commands that remove a table, even if it does not exist. Earlier versions created it for IPv4 alone.
 fn delete_table(table: &str) -> String {
-    let families: &[&str] = if family() == "ip" {
+    let families: &[&str] = if nft_family() == "ip" {
         &["ip"]
     } else {
         &["ip", "inet"]
@@ -363,7 +358,7 @@ fn unroutable_rule(table: &str, bridge: &str) -> String {
          chain unroutable {{ type filter hook prerouting priority 0; policy accept;\n\
          iifname \"{bridge}\" ip protocol tcp tcp flags & (syn | ack) == syn \
          fib daddr type != local fib daddr . mark oif missing reject with tcp reset\n}}\n}}\n",
-        family()
+        nft_family()
     )
 }
 
@@ -389,7 +384,7 @@ fn ipv6_rules(table: &str, uplink: &str, docker_bridges: &[String]) -> String {
         ]);
     }
 
-    let family = family();
+    let family = nft_family();
     rules
         .iter()
         .map(|rule| format!("add rule {family} {table} {rule}\n"))
@@ -399,7 +394,7 @@ fn ipv6_rules(table: &str, uplink: &str, docker_bridges: &[String]) -> String {
 /// Returns the commands that replace the node's own table.
 fn own_rules(table: &str, bridge: &str, subnet: Subnet, docker_bridges: &[String]) -> String {
     let before = delete_table(table);
-    let family = family();
+    let family = nft_family();
     // Docker Engine forwards its published ports by DNAT.
     let to_docker: String = docker_bridges
         .iter()

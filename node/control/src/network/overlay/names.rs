@@ -29,6 +29,8 @@ pub struct Caller {
     pub first_network: String,
     /// True if it gets the addresses of a service's tasks in place of the virtual address.
     pub needs_task_addresses: bool,
+    /// Names that its stack had while it ran, and that only others have now. They resolve to nothing.
+    pub lost_names: NameTable,
 }
 
 /// The result of resolving a name.
@@ -64,6 +66,9 @@ impl Plan {
         let Some(mut answer) = find(&networks) else {
             return Lookup::Unknown;
         };
+        if answer.0.find(&caller.lost_names, &name).is_some() {
+            return Lookup::Addresses(Vec::new());
+        }
 
         // Programs compare the addresses of their peers with that of their own host name.
         networks.retain(|network| network.name == caller.first_network);
@@ -77,6 +82,47 @@ impl Plan {
         } else {
             addresses.iter().copied().collect()
         })
+    }
+
+    /// Takes over from the `earlier` plan what its containers still need although the cluster has removed it. A task
+    /// outlives its service while it stops, and must not then reach the database of another stack.
+    pub fn inherit_callers(&mut self, earlier: &Self) {
+        for (task, before) in &earlier.callers {
+            if !self.is_attached(*task) {
+                continue;
+            }
+            if !self.callers.contains_key(task)
+                && let Some(servers) = earlier.servers.get(task)
+            {
+                self.servers.insert(*task, servers.clone());
+            }
+
+            let lost_names = self.lost_names(*task, before, earlier);
+            let caller = self.callers.entry(*task).or_insert_with(|| before.clone());
+            caller.lost_names = lost_names;
+        }
+    }
+
+    /// Returns the names that meant a task's own stack in the `earlier` plan, and would now lead it to another.
+    fn lost_names(&self, task: TaskId, before: &Caller, earlier: &Self) -> NameTable {
+        let stack = Some(before.stack.as_str());
+        let networks = Vec::from_iter(self.networks_of(task));
+        let has_others = |network: &&PlannedNetwork| {
+            network.stack != before.stack || !network.by_stack.is_empty()
+        };
+        if before.stack.is_empty() || !networks.iter().any(has_others) {
+            return NameTable::new();
+        }
+
+        let tables = earlier
+            .networks_of(task)
+            .filter_map(|network| network.tables(stack));
+        let own = tables.flat_map(|(names, hosts)| names.keys().chain(hosts.keys()));
+        let is_known = |stack, name: &str| find(&networks, task, stack, name).is_some();
+        own.chain(before.lost_names.keys())
+            .filter(|name| !is_known(stack, name) && is_known(None, name))
+            .map(|name| (name.clone(), BTreeSet::new()))
+            .collect()
     }
 }
 
@@ -156,15 +202,17 @@ impl PlannedNetwork {
 /// nginx resolve a name only once.
 pub(super) fn is_sentinel(spec: &ServiceSpec) -> bool {
     let container = &spec.task_template.container_spec;
-    let mut words = [&container.image]
+    let words = [&spec.name, &container.image]
         .into_iter()
         .chain(&container.command)
         .chain(&container.args);
-    let is_redis = ["redis", "valkey", "keydb"]
-        .iter()
-        .any(|name| container.image.contains(name));
+    let mentions = |text| words.clone().any(|word| word.contains(text));
 
-    words.any(|word| word.contains("sentinel")) || (is_redis && spec.name.contains("sentinel"))
+    let unnumbered = spec
+        .name
+        .trim_end_matches(|last: char| !last.is_ascii_alphabetic());
+    unnumbered.ends_with("sentinel")
+        || (mentions("sentinel") && ["redis", "valkey", "keydb"].into_iter().any(mentions))
 }
 
 #[cfg(test)]
@@ -270,6 +318,51 @@ mod tests {
     }
 
     #[test]
+    fn a_name_that_the_callers_stack_has_lost_does_not_lead_to_another_stack() {
+        let own = PlannedNetwork {
+            stack: "shop".to_owned(),
+            ..network("shop_default", 1, "shop_web.1")
+        };
+        let caller = Caller {
+            stack: "shop".to_owned(),
+            ..Caller::default()
+        };
+        let complete = Plan {
+            networks: BTreeMap::from([
+                (ObjectId(1), own),
+                (ObjectId(2), network("edge", 2, "other_web.1")),
+            ]),
+            callers: BTreeMap::from([(ASKER, caller)]),
+            ..Plan::default()
+        };
+        let mut removed = Plan {
+            callers: BTreeMap::new(),
+            ..complete.clone()
+        };
+        removed
+            .networks
+            .get_mut(&ObjectId(1))
+            .unwrap()
+            .names
+            .clear();
+
+        let mut earlier = complete.clone();
+        for (plan, want) in [
+            (&removed, "[]"),
+            (&removed, "[]"),
+            (&complete, "[10.0.1.254]"),
+        ] {
+            let mut plan = plan.clone();
+            plan.inherit_callers(&earlier);
+            assert_eq!(
+                format!("{:?}", plan.resolve(ASKER, "web")),
+                format!("Addresses({want})")
+            );
+            earlier = plan;
+        }
+    }
+
+    #[test]
     fn the_same_tasks_are_found_in_the_network_of_the_callers_host_name() {
         let plain = PlannedNetwork {
             is_encrypted: false,
@@ -296,8 +389,8 @@ mod tests {
         for (name, image, command, want) in [
             ("watch", "redis", "redis-server conf --sentinel", 5),
             ("watch", "bitnami/valkey-sentinel", "", 5),
-            ("sentinel-1", "redis", "sh /start.sh", 5),
-            ("sentinel-proxy", "nginx", "", 254),
+            ("shop_sentinel-1", "tools", "sh /start.sh", 5),
+            ("sentinel-proxy", "nginx", "nginx -c sentinel.conf", 254),
             ("cache", "redis", "redis-server", 254),
         ] {
             let container = json!({"Image": image, "Args": [command]});

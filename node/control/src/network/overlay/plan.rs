@@ -192,6 +192,12 @@ fn add_local_tasks(plan: &mut Plan, store: &Store, me: NodeId, templates: &Templ
             add_routes_to_self(plan, service, task.id, template, store);
         }
 
+        if let Some(inside) = address_with_ipv6(plan, task.id)
+            && let Some(outside) = store.report(me, task.id).and_then(|report| report.address)
+        {
+            plan.ipv6_tasks.insert(outside, inside);
+        }
+
         // A task that reaches nothing outside its networks gets no DNS servers, so other names are not looked up.
         let is_isolated = plan.networks_of(task.id).all(|network| network.is_internal);
         let servers = template.map(|template| &template.container_spec.dns.nameservers);
@@ -202,6 +208,18 @@ fn add_local_tasks(plan: &mut Plan, store: &Store, me: NodeId, templates: &Templ
         {
             plan.servers.insert(task.id, servers.to_vec());
         }
+    }
+}
+
+/// Returns a local task's address in the network that has its IPv6 default route. `None` if it has no such network, or
+/// several, among which an engine may choose.
+fn address_with_ipv6(plan: &Plan, task: TaskId) -> Option<Ipv4Addr> {
+    let mut networks = plan
+        .networks_of(task)
+        .filter(|network| network.ipv6.is_some() && !network.is_internal);
+    match (networks.next(), networks.next()) {
+        (Some(network), None) => network.address_of(task),
+        _ => None,
     }
 }
 
@@ -217,6 +235,7 @@ fn caller(spec: &ServiceSpec, template: Option<&TaskTemplate>, store: &Store) ->
         stack: stack(&spec.labels),
         first_network: first.map(|head| head.name.clone()).unwrap_or_default(),
         needs_task_addresses: is_sentinel(spec),
+        lost_names: NameTable::new(),
     }
 }
 

@@ -1,10 +1,11 @@
 //! The router's IPv6 uplink: a veth pair to the host, behind which all containers share the router's address.
 //!
 //! It is separate from the IPv4 uplink, because the node's bridge also has containers, which must not be able to
-//! advertise themselves as the host's router. Nothing connects to containers through it.
+//! advertise themselves as the host's router. Only the host connects to containers through it, at their *entrances*:
+//! addresses that the router translates to the containers' own.
 
 use std::io;
-use std::net::Ipv6Addr;
+use std::net::{Ipv4Addr, Ipv6Addr};
 
 use rtnetlink::{Handle, LinkUnspec, RouteMessageBuilder};
 use sha2::{Digest, Sha256};
@@ -22,16 +23,35 @@ pub fn ipv6_uplink_name(node: NodeId) -> String {
     format!("shl-{}-6", &node.to_string()[..8])
 }
 
-/// Returns the unique local addresses (RFC 4193) of the host and the router, which differ between the nodes of a host.
-fn addresses(node: NodeId) -> [Ipv6Addr; 2] {
-    let mut octets = [0; 16];
-    octets[0] = 0xfd;
-    octets[1..8].copy_from_slice(&Sha256::digest(format!("uplink {node}"))[..7]);
-    [1, 2].map(|host| Ipv6Addr::from_bits(u128::from_be_bytes(octets) | host))
+/// The unique local addresses (RFC 4193) of an uplink: a /64 that differs between the nodes of a host.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Ipv6Uplink(u128);
+
+impl Ipv6Uplink {
+    pub(crate) fn of(node: NodeId) -> Self {
+        let mut octets = [0; 16];
+        octets[0] = 0xfd;
+        octets[1..8].copy_from_slice(&Sha256::digest(format!("uplink {node}"))[..7]);
+        Self(u128::from_be_bytes(octets))
+    }
+
+    fn host(self) -> Ipv6Addr {
+        Ipv6Addr::from_bits(self.0 | 1)
+    }
+
+    /// Returns the router's address, from which its containers call the host.
+    pub(crate) fn router(self) -> Ipv6Addr {
+        Ipv6Addr::from_bits(self.0 | 2)
+    }
+
+    /// Returns the entrance of the container that has this IPv4 address in a network with IPv6. All are in one /96.
+    pub(crate) fn entrance(self, container: Ipv4Addr) -> Ipv6Addr {
+        Ipv6Addr::from_bits(self.0 | 1 << 32 | u128::from(container.to_bits()))
+    }
 }
 
 impl HostNamespace {
-    /// Creates the link if it is missing. With `is_resync`, also repairs its addresses and the router's default route.
+    /// Creates the link if it is missing. With `is_resync`, also repairs its addresses and routes.
     pub(in crate::overlay) async fn connect_ipv6_egress(
         &self,
         router: &Router,
@@ -55,12 +75,20 @@ impl HostNamespace {
             .map_err(io::Error::other)??;
         enable_ipv6(IPV6_INTERFACE)?;
 
-        let [host, own] = addresses(node);
-        bring_up(&self.handle, &outer, host).await?;
-        let index = bring_up(router.handle(), IPV6_INTERFACE, own).await?;
+        let uplink = Ipv6Uplink::of(node);
+        let outer_index = bring_up(&self.handle, &outer, uplink.host()).await?;
+        let index = bring_up(router.handle(), IPV6_INTERFACE, uplink.router()).await?;
+
+        let to_entrances = RouteMessageBuilder::<Ipv6Addr>::new_static()
+            .destination_prefix(uplink.entrance(Ipv4Addr::UNSPECIFIED), 96)
+            .gateway(uplink.router())
+            .output_interface(outer_index)
+            .build();
+        let added = self.handle.route().replace(to_entrances).execute();
+        added.await.map_err(io::Error::other)?;
 
         let default = RouteMessageBuilder::<Ipv6Addr>::new_static()
-            .gateway(host)
+            .gateway(uplink.host())
             .output_interface(index)
             .build();
         let added = router.handle().route().replace(default).execute();

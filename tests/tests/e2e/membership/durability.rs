@@ -115,6 +115,8 @@ fn kill_all_during_writes(lab: &Lab) -> Result<()> {
         // A lost voter keeps its place until the voter timeout has passed. Removing the node replaces it at once.
         let root = lab.node(1).shoal().ok(&["ca"])?;
         lab.node(1).shoal().ok(&["node", "rm", "--force", &lost])?;
+        let secret = lab.node(1).shoal().ok(&["cluster-secret"])?;
+        fs::write(lab.secret_file(), secret)?;
         wait_until("the lost node's keys are replaced", WAIT, || {
             Ok(lab.node(1).shoal().ok(&["ca"])? != root)
         })?;

@@ -187,8 +187,12 @@ impl State {
         };
 
         kernel.routes = add_routes(&kernel.handle, &ipv4_routing()).await;
-        // This fails on a machine without IPv6, where nothing needs it.
         let ipv6_routes = add_routes(&kernel.handle, &ipv6_routing()).await;
+        if let Err(error) = &ipv6_routes {
+            // This is expected on a machine without IPv6, where nothing needs it.
+            tracing::debug!(%error, "failed to route replies to IPv6 clients; they get stand-ins");
+        }
+
         if checks_marks {
             kernel.marks = add_marks().await;
         }

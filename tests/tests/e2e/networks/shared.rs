@@ -70,6 +70,12 @@ networks: {{edge: {{external: true}}}}"
             "{peers:?} is not {first}"
         );
 
+        let in_own_network = web.resolve(&format!("tasks.web.{stack}_default"))?;
+        ensure!(
+            in_own_network == Some(peers),
+            "eth0 is in the shared network: {first}"
+        );
+
         if stack == "preview" {
             shoal.ok(&["service", "rm", "preview_db"])?;
             wait_until("the removed service has no address", WAIT, || {

@@ -49,6 +49,7 @@ use crate::driver::{
 use crate::driver::{image_volumes, secret_variables};
 
 use self::egress::NodeBridge;
+use self::engine_nat::EngineNat;
 use self::errors::{bad_request, failed, is_port_conflict, message, status};
 use self::inspect::{engine_pid, running};
 use self::volumes::EngineVolumes;
@@ -56,6 +57,7 @@ use self::volumes::EngineVolumes;
 mod await_attach;
 mod create;
 mod egress;
+mod engine_nat;
 mod errors;
 mod find_program;
 mod health;
@@ -123,6 +125,7 @@ pub struct DockerDriver {
     engine: String,
     /// The address on which the engine is told to open ports in host mode; `None` leaves that to its own setting.
     port_address: Option<Ipv4Addr>,
+    nat: EngineNat,
     docker: Docker,
     /// The same client with [`LONG_REQUEST_TIMEOUT`].
     long_timeout: Docker,
@@ -156,6 +159,7 @@ impl DockerDriver {
             config,
             engine,
             port_address,
+            nat: EngineNat::watch(),
             docker,
             long_timeout,
             volume_directory: OnceLock::new(),
@@ -437,7 +441,8 @@ impl Driver for DockerDriver {
     }
 
     fn setup_failure(&self) -> Option<String> {
-        self.node_bridge.get()?.network.setup_failure()
+        let of_bridge = || self.node_bridge.get()?.network.setup_failure();
+        self.nat.problem().or_else(of_bridge)
     }
 
     fn limitations(&self) -> Vec<String> {

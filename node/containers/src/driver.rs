@@ -330,7 +330,7 @@ pub trait Driver: Send + Sync + 'static {
         Vec::new()
     }
 
-    /// Returns the part of this node's setup that has failed and is being retried.
+    /// Returns the part of this node's setup that has failed, or that another process has undone.
     fn setup_failure(&self) -> Option<String> {
         None
     }

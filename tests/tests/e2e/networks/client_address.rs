@@ -8,9 +8,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
+use serde_json::json;
 use shoal_control::network::client_address::stand_ins;
 use shoal_tests::always;
-use shoal_tests::http::in_namespace;
+use shoal_tests::http::{self, in_namespace};
 use shoal_tests::lab::{Driver, IMAGE, Lab, network};
 use shoal_tests::shoal::text;
 use shoal_tests::wait::{wait_for, wait_until};
@@ -98,7 +99,84 @@ fn call_all(lab: &Lab) -> Result<()> {
             }
         }
     }
+
+    check_proxy_protocol(lab, &outside)?;
+    check_private_route(lab)?;
+    check_flush(lab, &outside)
+}
+
+/// A port with the PROXY protocol connects from the node, whose header programs trust.
+fn check_proxy_protocol(lab: &Lab, outside: &Path) -> Result<()> {
+    let port = format!("published=8009,target={TARGET},proxy=v1");
+    let create = ["--name", "proxied", "-p", &port, IMAGE];
+    lab.node(1).shoal().ok(&[&CREATE[..], &create].concat())?;
+    let server = Server::find(lab, "proxied")?;
+
+    for node in [1, 2] {
+        let to = SocketAddr::from((network::SHOAL.address(node), 8009));
+        let (seen, _) = wait_for("a call passes", WAIT, || {
+            server.by_tcp(outside, to).map(Some)
+        })?;
+        ensure!(
+            matches!(seen.ip(), IpAddr::V4(seen) if seen.is_private()),
+            "a call of {to} comes from {seen}"
+        );
+    }
     Ok(())
+}
+
+/// The daemon itself refuses a public port to the target of a private route, so Docker's clients cannot open one.
+fn check_private_route(lab: &Lab) -> Result<()> {
+    let spec = json!({
+        "Name": "admin",
+        "Labels": {"shoal.http.80": "admin.test", "shoal.http.80.tls": "off", "shoal.http.80.allow": "10.0.0.0/8"},
+        "TaskTemplate": {"ContainerSpec": {"Image": IMAGE}},
+        "EndpointSpec": {"Ports": [{"TargetPort": 80, "PublishedPort": 8039}]},
+    });
+    let socket = lab.node(1).socket();
+    let reply = http::unix(&socket, "POST", "/services/create", &spec.to_string(), WAIT)?;
+    let text = String::from_utf8_lossy(&reply.body);
+    ensure!(
+        reply.status == 400 && text.contains("route admin.test is private"),
+        "{text}"
+    );
+    Ok(())
+}
+
+/// After a firewall's flush the daemon restores its own rules, and reports those that only the engine can restore.
+fn check_flush(lab: &Lab, outside: &Path) -> Result<()> {
+    let server = Server::find(lab, "linked")?;
+    let node = lab.node(2);
+    let machine = node.namespace().context("no namespace")?;
+    output(&machine, &["nft", "flush", "ruleset"])?;
+
+    let sees_stranger = |port| {
+        let to = SocketAddr::new(node.address(), port);
+        wait_until("the task sees the stranger again", WAIT, || {
+            Ok(server.by_tcp(outside, to)?.ip() == STRANGER)
+        })
+    };
+    sees_stranger(8010)?;
+    if lab.config.driver == Driver::Embedded {
+        return sees_stranger(8011).map(drop);
+    }
+
+    let status = || node.shoal().run(&["status"]);
+    let remedy = "systemctl restart docker";
+    wait_until("the status names the engine's rules", WAIT, || {
+        let status = status()?;
+        Ok(status.code == 1 && status.stdout.contains(remedy))
+    })?;
+
+    // The sockets would keep the old container's namespace, and with it the address.
+    drop(server);
+    node.restart_engine()?;
+    wait_until("the problem ends", WAIT, || {
+        Ok(!status()?.stdout.contains(remedy))
+    })?;
+    let server = Server::find(lab, "linked")?;
+    let host_port = (node.address(), 8011);
+    server.expect(outside, host_port, |seen| seen == STRANGER)
 }
 
 /// Makes the clients strangers, gives the nodes a strict reverse path filter and a firewall, and creates the networks.
@@ -155,8 +233,14 @@ impl Server {
         lab.node(1)
             .shoal()
             .ok(&[&CREATE[..], &flags, &[IMAGE]].concat())?;
+        Self::find(lab, name)
+    }
 
-        let path = format!("/tasks?filters=%7B%22service%22:%5B%22{name}%22%5D%7D");
+    /// Waits for the task of a service, and listens in its namespace.
+    fn find(lab: &Lab, name: &str) -> Result<Self> {
+        let path = format!(
+            "/tasks?filters=%7B%22service%22:%5B%22{name}%22%5D,%22desired-state%22:%5B%22running%22%5D%7D"
+        );
         let (namespace, _) = wait_for("the task runs", WAIT, || {
             namespace(text(&object(lab.node(1), &path)?[0], "ID"))
         })?;

@@ -4,11 +4,16 @@
 //! its bridge reach no other machines. Only the engine can restore these rules, and it does so when it starts.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use shoal_network::kernel::nft;
 use shoal_network::netlink_monitor::NetlinkMonitor;
+use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
+
+/// Interval at which the rules are checked even without a change notification.
+const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Watches the engine's NAT rules until it is dropped.
 pub(super) struct EngineNat {
@@ -49,11 +54,19 @@ impl EngineNat {
 async fn follow_changes(state: Arc<Mutex<State>>) {
     let mut monitor = NetlinkMonitor::nftables();
     loop {
-        if let Ok(chains) = nft("list chains\n").await {
-            let mut state = state.lock();
-            *state = state.after(&chains);
+        match nft("list chains\n").await {
+            Ok(chains) => {
+                let mut state = state.lock();
+                *state = state.after(&chains);
+            }
+            // This is expected on a machine without nftables.
+            Err(error) => tracing::debug!(%error, "failed to check the engine's NAT rules"),
         }
-        monitor.changed().await;
+
+        tokio::select! {
+            () = monitor.changed() => {}
+            () = sleep(CHECK_INTERVAL) => {}
+        }
     }
 }
 

@@ -7,6 +7,7 @@ pub(crate) mod ipv6;
 mod network_isolation;
 pub(crate) mod overlay;
 mod ports;
+mod private_routes;
 mod prometheus;
 mod proxy;
 pub(crate) mod reach;

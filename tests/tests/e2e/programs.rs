@@ -22,7 +22,7 @@ use table::{PROGRAMS, Program};
 
 mod applications;
 mod clusters;
-mod sentinel;
+mod redis_sentinel;
 mod table;
 
 /// Timeout until a program answers, also on a machine that is busy with other tests.

@@ -101,7 +101,6 @@ fn call_all(lab: &Lab) -> Result<()> {
     }
 
     check_proxy_protocol(lab, &outside)?;
-    check_private_route(lab)?;
     check_flush(lab, &outside)
 }
 
@@ -122,24 +121,6 @@ fn check_proxy_protocol(lab: &Lab, outside: &Path) -> Result<()> {
             "a call of {to} comes from {seen}"
         );
     }
-    Ok(())
-}
-
-/// The daemon itself refuses a public port to the target of a private route, so Docker's clients cannot open one.
-fn check_private_route(lab: &Lab) -> Result<()> {
-    let spec = json!({
-        "Name": "admin",
-        "Labels": {"shoal.http.80": "admin.test", "shoal.http.80.tls": "off", "shoal.http.80.allow": "10.0.0.0/8"},
-        "TaskTemplate": {"ContainerSpec": {"Image": IMAGE}},
-        "EndpointSpec": {"Ports": [{"TargetPort": 80, "PublishedPort": 8039}]},
-    });
-    let socket = lab.node(1).socket();
-    let reply = http::unix(&socket, "POST", "/services/create", &spec.to_string(), WAIT)?;
-    let text = String::from_utf8_lossy(&reply.body);
-    ensure!(
-        reply.status == 400 && text.contains("route admin.test is private"),
-        "{text}"
-    );
     Ok(())
 }
 
@@ -238,9 +219,8 @@ impl Server {
 
     /// Waits for the task of a service, and listens in its namespace.
     fn find(lab: &Lab, name: &str) -> Result<Self> {
-        let path = format!(
-            "/tasks?filters=%7B%22service%22:%5B%22{name}%22%5D,%22desired-state%22:%5B%22running%22%5D%7D"
-        );
+        let filters = json!({"service": [name], "desired-state": ["running"]});
+        let path = format!("/tasks?filters={}", http::encoded(&filters.to_string()));
         let (namespace, _) = wait_for("the task runs", WAIT, || {
             namespace(text(&object(lab.node(1), &path)?[0], "ID"))
         })?;

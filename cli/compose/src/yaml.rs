@@ -180,7 +180,18 @@ fn parse_strict(text: &str, budget: &Budget) -> Result<Vec<Document>, Fault> {
 fn syntax_error(text: &str, error: &ScanError) -> Fault {
     // A missing bracket is only detected after the last line.
     let line = error.marker().line().min(text.lines().count());
-    let remedy = if error.info().contains("tab") {
+    let found = text
+        .lines()
+        .nth(line.saturating_sub(1))
+        .and_then(|line| line.chars().nth(error.marker().col()));
+    let remedy = if let Some(control) = found.filter(|found| found.is_control() && *found != '\t') {
+        format!(
+            "; remove the control character U+{:04X}",
+            u32::from(control)
+        )
+    } else if let Some('|' | '>') = found {
+        "; put it in quotes".to_owned()
+    } else if error.info().contains("tab") {
         "; indent with spaces".to_owned()
     } else if let Some(suspect) = last_no_break_space(text, line) {
         format!("; line {suspect} has {NO_BREAK_SPACE_HINT}")

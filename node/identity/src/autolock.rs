@@ -5,9 +5,9 @@
 
 use std::fmt;
 
+use aws_lc_rs::hkdf;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
-use ring::hkdf;
 use serde::{Deserialize, Serialize};
 use shoal_protocol::NodeId;
 use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};

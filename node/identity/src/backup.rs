@@ -7,7 +7,7 @@
 
 use std::num::NonZeroU32;
 
-use ring::pbkdf2;
+use aws_lc_rs::pbkdf2;
 use serde::{Deserialize, Serialize};
 use shoal_protocol::docker_api::KnownError;
 use shoal_protocol::peer::catalog::Position;

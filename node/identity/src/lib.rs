@@ -130,7 +130,7 @@ impl fmt::Debug for NodeKey {
 
 /// Returns random bytes from the operating system.
 pub fn random<const N: usize>() -> Result<[u8; N], IdentityError> {
-    use ring::rand::{SecureRandom, SystemRandom};
+    use aws_lc_rs::rand::{SecureRandom, SystemRandom};
     let mut bytes = [0; N];
     SystemRandom::new()
         .fill(&mut bytes)

@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use rustls::ServerConfig;
-use rustls::crypto::ring::Ticketer;
+use rustls::crypto::aws_lc_rs::Ticketer;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use tokio::sync::watch;
@@ -20,7 +20,7 @@ pub(crate) const ALPN_H2: &[u8] = b"h2";
 pub(crate) fn acceptor(router: watch::Receiver<Arc<Router>>, is_for_proxies: bool) -> TlsAcceptor {
     let mut config = ServerConfig::builder_with_provider(shoal_tls::provider())
         .with_safe_default_protocol_versions()
-        .expect("ring has cipher suites for the default versions")
+        .expect("aws-lc has cipher suites for the default versions")
         .with_no_client_auth()
         .with_cert_resolver(Arc::new(Resolver {
             router,

@@ -9,20 +9,16 @@ use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signat
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{ClientConfig, ConfigBuilder, DigitallySignedStruct, SignatureScheme, WantsVerifier};
 
-/// Returns the crypto provider, which is ring.
-#[expect(
-    deprecated,
-    reason = "post-quantum key exchange needs aws-lc, a large C library"
-)]
+/// Returns the crypto provider, which prefers a post-quantum key exchange.
 pub fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
+    Arc::new(rustls::crypto::aws_lc_rs::default_provider())
 }
 
 /// Starts a client configuration for TLS 1.2 and 1.3.
 pub fn client_builder() -> ConfigBuilder<ClientConfig, WantsVerifier> {
     ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
-        .expect("ring has cipher suites for the default versions")
+        .expect("aws-lc has cipher suites for the default versions")
 }
 
 /// Returns a client configuration that accepts any certificate.

@@ -91,14 +91,15 @@ fn the_liberties_of_go_yaml_are_accepted() {
 }
 
 #[test]
-fn invalid_yaml_that_released_versions_read_is_still_read() {
-    for (text, want) in [
-        ("a: [echo, >, file]", json!(["echo", ">", "file"])),
-        ("a: [ls, |, wc]", json!(["ls", "|", "wc"])),
-        ("a: \"\x1b[0m\"", json!("\x1b[0m")),
-        ("a: b # \u{92}", json!("b")),
+fn characters_that_yaml_forbids_are_refused_with_a_remedy() {
+    for (text, remedy) in [
+        ("a: [echo, >, file]", "put it in quotes"),
+        ("a: [ls, |, wc]", "put it in quotes"),
+        ("a: \"\x1b[0m\"", "remove the control character U+001B"),
+        ("a: b # \u{92}", "remove the control character U+0092"),
     ] {
-        assert_eq!(plain(text)["a"], want, "{text:?}");
+        let error = format!("{:?}", parse(text, &Budget::default()).unwrap_err());
+        assert!(error.contains(remedy), "{text:?}: {error}");
     }
 }
 

@@ -1,4 +1,4 @@
-"""Stands in front of pebble, and adds what it lacks: refusals on demand, and renewal windows (RFC 9773).
+"""Stands in front of pebble, and adds what it lacks: slow validations, refusals on demand, and renewal windows (RFC 9773).
 
 Files in the working directory steer it. 'refuse' has the type of a problem for the next order, and optionally seconds
 for Retry-After. With 'ari', the first certificate that is asked about is due at once. Orders are logged to 'orders'.
@@ -10,11 +10,14 @@ import http.server
 import json
 import ssl
 import sys
+import threading
 import time
 from pathlib import Path
 
 ADDRESS = sys.argv[1]
+VALIDATION_SECONDS = 2
 asked_about = []
+validating: set[str] = set()
 
 
 class Handler(http.server.BaseHTTPRequestHandler):
@@ -33,6 +36,20 @@ class Handler(http.server.BaseHTTPRequestHandler):
         response = pebble.getresponse()
         return response.status, dict(response.headers), response.read()
 
+    def validate_slowly(self, request: bytes) -> None:
+        """As with Let's Encrypt, the challenge stays pending during its validation, and a second request is refused."""
+        if self.path in validating:
+            status, body = 409, {"type": "urn:ietf:params:acme:error:conflict", "detail": "the validation is running"}
+        else:
+            status, body = 200, {"type": "http-01", "url": self.path, "token": "", "status": "pending"}
+            validating.add(self.path)
+            threading.Timer(VALIDATION_SECONDS, self.validate, [request]).start()
+        self.answer(status, {}, json.dumps(body).encode())
+
+    def validate(self, request: bytes) -> None:
+        self.forward(request)
+        validating.discard(self.path)
+
     def do_HEAD(self) -> None:
         self.answer(*self.forward(b""))
 
@@ -48,7 +65,9 @@ class Handler(http.server.BaseHTTPRequestHandler):
 
     def do_POST(self) -> None:
         request = self.rfile.read(int(self.headers["Content-Length"]))
-        if self.path != "/order-plz":
+        if self.path.startswith("/chalZ/"):
+            self.validate_slowly(request)
+        elif self.path != "/order-plz":
             self.answer(*self.forward(request))
         elif Path("refuse").exists():
             kind, _, seconds = Path("refuse").read_text().partition(" ")

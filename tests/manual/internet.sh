@@ -78,7 +78,7 @@ start_ca() {
 {"pebble": {"listenAddress": "$SWITCH:14000", "managementListenAddress": "$SWITCH:15000", "httpPort": 80,
   "certificate": "$dir/tls.pem", "privateKey": "$dir/tls.key", "certificateValidityPeriod": ${1:-7776000}}}
 END
-  PEBBLE_VA_NOSLEEP=1 pebble -config "$dir/pebble.json" -dnsserver $SWITCH:53 &>"$dir/pebble.log" &
+  PEBBLE_VA_SLEEPTIME=4 pebble -config "$dir/pebble.json" -dnsserver $SWITCH:53 &>"$dir/pebble.log" &
   eventually 30 curl -fsS --cacert "$dir/tls.pem" -o "$dir/pebble-root.pem" https://$SWITCH:15000/roots/0
   export CURL_CA_BUNDLE=$dir/pebble-root.pem
 }

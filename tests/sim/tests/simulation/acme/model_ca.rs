@@ -12,6 +12,9 @@ use shoal_protocol::object::Sealed;
 pub const HOUR: Duration = Duration::from_secs(3600);
 pub const DAY: Duration = Duration::from_secs(86_400);
 
+/// Time that a validation takes. Let's Encrypt shows the challenge as pending meanwhile, and refuses a second request.
+const VALIDATION_TIME: Duration = Duration::from_secs(3);
+
 /// Events, each with its host name.
 type Log = Vec<(WallTime, String)>;
 
@@ -44,6 +47,8 @@ pub struct ModelCa {
     exempt: BTreeSet<usize>,
     /// What a poll of each order returns.
     states: Vec<Result<Reply, Failure>>,
+    /// The end of each running validation, by its order.
+    validations: BTreeMap<usize, WallTime>,
 }
 
 impl ModelCa {
@@ -53,6 +58,14 @@ impl ModelCa {
         *taken = (*taken - count * now.since(*at).div_duration_f64(period)).max(0.0) + 1.0;
         *at = now;
         assert!(*taken <= count + 0.001, "too many {bucket}");
+    }
+
+    fn finish_validations(&mut self, now: WallTime) {
+        for (order, _) in self.validations.extract_if(.., |_, end| *end <= now) {
+            self.states[order] = self
+                .refusal
+                .map_or(Ok(Reply::Ready), |problem| Err(refusal(problem)));
+        }
     }
 
     pub fn response(&mut self, call: &Call, now: WallTime) -> Result<Reply, Failure> {
@@ -70,6 +83,7 @@ impl ModelCa {
             data: Vec::new(),
         };
         let number = |order: &Order| order.url.parse::<usize>().expect("this CA made the URL");
+        self.finish_validations(now);
         match &call.operation {
             Operation::ReadClock => Ok(Reply::Clock(now)),
             Operation::Register => {
@@ -122,16 +136,19 @@ impl ModelCa {
                     !call.uses_dns || self.record.as_ref() == Some(&order.url),
                     "the record is not set"
                 );
+                if self.validations.contains_key(&number(order)) {
+                    return Err(refusal("conflict"));
+                }
+                // The validation has ended since the client's last poll.
+                if self.states[number(order)] != Ok(Reply::Pending) {
+                    return Ok(Reply::Processing(None));
+                }
+
                 if self.refusal.is_some() {
                     self.spend(format!("failed validations of {host}"), 5.0, HOUR, now);
                 }
-                let next = self
-                    .refusal
-                    .map_or(Ok(Reply::Ready), |problem| Err(refusal(problem)));
-                assert_eq!(
-                    std::mem::replace(&mut self.states[number(order)], next),
-                    Ok(Reply::Pending)
-                );
+                self.validations
+                    .insert(number(order), now + VALIDATION_TIME);
                 Ok(Reply::Processing(None))
             }
             Operation::Finalize(order) => {

@@ -60,7 +60,7 @@ pub enum Reply {
     Checked(Result<(), Unreachable>),
     /// A new order.
     Ordered(Order),
-    /// The order waits for [`Operation::Validate`].
+    /// The order waits for [`Operation::Validate`], or for its result: not every CA tells these apart.
     Pending,
     /// The same, once the name has a TXT record with this text.
     NeedsRecord(String),

@@ -284,10 +284,11 @@ impl Transition<'_> {
                 self.site.backoff.error =
                     format!("failed to revoke the former certificate: {error}");
             }
-            // A former holder may have advanced the order in the meantime. The next poll will show that.
-            (Operation::Validate(_), Some("malformed"))
+            // The validation is running: Let's Encrypt shows its challenge as pending until it has a result. Or a former
+            // holder has advanced the order in the meantime. A later poll will show either.
+            (Operation::Validate(_), Some("conflict" | "malformed"))
             | (Operation::Finalize(_), Some("orderNotReady")) => {
-                return Next::Poll(Duration::ZERO);
+                return Next::Poll(asked);
             }
             (Operation::Finalize(_), Some(_)) => {
                 // The certificate that `finalize` counted was not issued.

@@ -362,9 +362,11 @@ fn redirect(scheme: Scheme, host: &str, uri: &Uri) -> Result<Response<Content>, 
         .map(|query| format!("?{query}"))
         .unwrap_or_default();
 
+    // Only a header value from bytes may have letters outside ASCII, which some clients send unescaped.
+    let location = format!("{scheme}://{host}{}{query}", uri.path()).into_bytes();
     Response::builder()
         .status(StatusCode::PERMANENT_REDIRECT)
-        .header(LOCATION, format!("{scheme}://{host}{}{query}", uri.path()))
+        .header(LOCATION, location)
         .body(Content::Empty)
         .map_err(|_| Error::BadRequest("the path contains control characters"))
 }

@@ -215,6 +215,12 @@ async fn all_but_challenges_and_health_checks_is_redirected() {
         ),
         (
             "a.test",
+            "/?q=café",
+            308,
+            "location: https://a.test/?q=café\n",
+        ),
+        (
+            "a.test",
             "/.well-known/acme-challenge/to-k_3n",
             200,
             "\n\nto-k_3n.thumb",

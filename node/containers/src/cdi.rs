@@ -12,7 +12,7 @@ use std::sync::Arc;
 use serde::Deserialize;
 use shoal_protocol::spec::device_request::split_name;
 
-pub use self::edits::{DeviceNode, Edits, Hook, HookName, Mount};
+pub use self::edits::{DeviceKind, DeviceNode, DeviceRule, Edits, Hook, HookName, Mount};
 
 mod edits;
 #[cfg(test)]

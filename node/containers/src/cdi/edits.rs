@@ -1,5 +1,6 @@
 //! The changes to a container that a CDI file asks for. Bundles store them in the same form.
 
+use std::num::NonZeroU32;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
@@ -11,6 +12,9 @@ pub struct Edits {
     /// Variables as `NAME=VALUE`, which replace those of the container.
     pub env: Vec<String>,
     pub device_nodes: Vec<DeviceNode>,
+    /// Omitted while it is empty, since the previous release refuses a bundle with this field.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub device_cgroup_rules: Vec<DeviceRule>,
     pub mounts: Vec<Mount>,
     pub hooks: Vec<Hook>,
     /// Further groups of the container's user. The group 0 is ignored.
@@ -36,6 +40,27 @@ pub struct DeviceNode {
     /// The owner; `None` means root.
     pub uid: Option<u32>,
     pub gid: Option<u32>,
+}
+
+/// Devices that a container may open, although it gets no files for them. Source: CDI 1.2.0, `deviceCgroupRules`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeviceRule {
+    #[serde(rename = "type")]
+    pub kind: DeviceKind,
+    pub major: NonZeroU32,
+    /// -1 means any.
+    pub minor: i64,
+    /// Some letters of `rwm`; empty means all.
+    #[serde(default)]
+    pub permissions: String,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum DeviceKind {
+    #[serde(rename = "b")]
+    Block,
+    #[serde(rename = "c")]
+    Character,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -83,6 +108,8 @@ impl Edits {
     pub(super) fn append(&mut self, other: &Self) {
         self.env.extend_from_slice(&other.env);
         self.device_nodes.extend_from_slice(&other.device_nodes);
+        self.device_cgroup_rules
+            .extend_from_slice(&other.device_cgroup_rules);
         self.hooks.extend_from_slice(&other.hooks);
         self.additional_gids
             .extend_from_slice(&other.additional_gids);

@@ -333,6 +333,7 @@ fn prepare(directory: &BundleDir, bundle: &Bundle) -> Result<Prepared, Supervise
     devices
         .add_described(&bundle.cdi.device_nodes)
         .map_err(not_found)?;
+    devices.add_rules(&bundle.cdi.device_cgroup_rules);
     let spec = runtime_spec::build(
         &bundle,
         &directory.0,
@@ -445,8 +446,14 @@ fn create(directory: &BundleDir, prepared: Prepared) -> Result<Created, Supervis
     let oom_score = fs::read_to_string(OOM_SCORE);
     let membership = cgroup::TemporaryMembership::join(&bundle.cgroup)
         .map_err(failed("failed to enter the container's cgroup"))?;
-    let container = build_container(&runtime, executor, container_ends.streams)
-        .map_err(|error| hooks::explain(&bundle.cdi.hooks, error_chain(&error)))?;
+    let [.., errors] = &container_ends.streams;
+    let redirection = hooks::Redirection::of_errors_to(errors).map_err(failed(what))?;
+    let container = build_container(&runtime, executor, container_ends.streams);
+    drop(redirection);
+
+    let messages = supervisor_ends.take_errors().map_err(failed(what))?;
+    let container = container
+        .map_err(|error| hooks::explain(&bundle.cdi.hooks, error_chain(&error), &messages))?;
     drop(membership);
 
     filter_devices(&bundle, &prepared.devices)?;

@@ -33,6 +33,9 @@ const TERMINALS: [(u32, Option<u32>); 3] = [(5, Some(0)), (5, Some(2)), (136, No
 /// With these capabilities, a container can create the node of any device.
 const CREATES_NODES: [&str; 3] = ["CAP_MKNOD", "CAP_SYS_ADMIN", CAPABILITY_ALL];
 
+/// The minor number that stands for all of them in a rule of a CDI file.
+const ANY_MINOR: i64 = -1;
+
 /// Upper bound on the entries of a directory of devices, counted recursively. A larger one is refused.
 const ENTRIES_MAX: usize = 65_536;
 
@@ -107,6 +110,27 @@ impl Devices {
             self.nodes.insert(described.path.clone(), node);
         }
         Ok(())
+    }
+
+    /// Adds the rules that CDI files describe. A container without rules may use all devices already.
+    pub fn add_rules(&mut self, described: &[cdi::DeviceRule]) {
+        if self.rules.is_empty() {
+            return;
+        }
+
+        for rule in described {
+            let kind = match rule.kind {
+                cdi::DeviceKind::Block => LinuxDeviceType::B,
+                cdi::DeviceKind::Character => LinuxDeviceType::C,
+            };
+            let minor = Some(rule.minor).filter(|minor| *minor != ANY_MINOR);
+            let access = match rule.permissions.as_str() {
+                "" => ALL_PERMISSIONS,
+                access => access,
+            };
+            self.rules
+                .push(allow(kind, Some(rule.major.get().into()), minor, access));
+        }
     }
 }
 
@@ -267,4 +291,25 @@ fn node(path: PathBuf, status: &Metadata) -> Option<(PathBuf, LinuxDevice)> {
         .set_gid(Some(status.gid()))
         .set_file_mode(Some(status.mode() & 0o777));
     Some((path, node))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_rules_of_a_cdi_file_allow_their_devices() {
+        let json = r#"{"deviceCgroupRules": [{"type": "c", "major": 511, "minor": -1},
+            {"type": "b", "major": 8, "minor": 1, "permissions": "r"}]}"#;
+        let edits: cdi::Edits = serde_json::from_str(json).unwrap();
+        let mut devices = Devices::find(&ContainerSpec::default()).unwrap();
+
+        devices.add_rules(&edits.device_cgroup_rules);
+
+        let want = [
+            allow(LinuxDeviceType::C, Some(511), None, "rwm"),
+            allow(LinuxDeviceType::B, Some(8), Some(1), "r"),
+        ];
+        assert!(devices.rules.ends_with(&want), "{:?}", devices.rules);
+    }
 }

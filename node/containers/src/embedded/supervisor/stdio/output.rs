@@ -256,14 +256,14 @@ impl Streams {
     /// `stdout`.
     pub fn new(
         directory: &Path,
-        (stdout, stderr): (OwnedFd, Option<OwnedFd>),
+        (stdout, stderr): (OwnedFd, OwnedFd),
         limits: LogLimits,
         console: Console,
     ) -> io::Result<Self> {
         Ok(Self {
             outputs: [
                 Recorder::new(directory, "stdout", Some(stdout), limits)?,
-                Recorder::new(directory, "stderr", stderr, limits)?,
+                Recorder::new(directory, "stderr", Some(stderr), limits)?,
             ],
             console,
             awaits_client_until: None,

@@ -1,7 +1,7 @@
 //! Opens the standard streams of a container's first program: pipes, or a terminal.
 
 use std::fs::File;
-use std::io;
+use std::io::{self, Read};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
@@ -26,18 +26,23 @@ pub(crate) enum SupervisorEnds {
         stdout: OwnedFd,
         stderr: OwnedFd,
     },
-    Terminal(UnixStream),
+    Terminal {
+        socket: UnixStream,
+        /// What the container writes before its terminal replaces its streams.
+        stderr: OwnedFd,
+    },
 }
 
 /// Opens both ends for a program that runs as the user `uid`.
 pub(crate) fn open(bundle: &Bundle, uid: u32) -> io::Result<(ContainerEnds, SupervisorEnds)> {
+    let (stderr, stderr_writer) = pipe_for(uid)?;
     if bundle.plan.spec.tty {
-        let (supervisor, container) = UnixStream::pair()?;
+        let (socket, container) = UnixStream::pair()?;
         let container_ends = ContainerEnds {
-            streams: [open_null()?, open_null()?, open_null()?],
+            streams: [open_null()?, open_null()?, stderr_writer],
             terminal: Some(container),
         };
-        return Ok((container_ends, SupervisorEnds::Terminal(supervisor)));
+        return Ok((container_ends, SupervisorEnds::Terminal { socket, stderr }));
     }
 
     let (stdin_reader, stdin) = if bundle.plan.spec.open_stdin {
@@ -47,7 +52,6 @@ pub(crate) fn open(bundle: &Bundle, uid: u32) -> io::Result<(ContainerEnds, Supe
         (File::open("/dev/null")?.into(), None)
     };
     let (stdout, stdout_writer) = pipe_for(uid)?;
-    let (stderr, stderr_writer) = pipe_for(uid)?;
 
     let container_ends = ContainerEnds {
         streams: [stdin_reader, stdout_writer, stderr_writer],
@@ -69,6 +73,16 @@ fn open_null() -> io::Result<OwnedFd> {
 }
 
 impl SupervisorEnds {
+    /// Removes what is in the pipe for errors. Before the container's program runs, only its hooks write there.
+    pub(crate) fn take_errors(&self) -> io::Result<String> {
+        let (Self::Pipes { stderr, .. } | Self::Terminal { stderr, .. }) = self;
+        let mut bytes = Vec::new();
+        File::from(stderr.try_clone()?)
+            .take(rustix::io::ioctl_fionread(stderr)?)
+            .read_to_end(&mut bytes)?;
+        Ok(String::from_utf8_lossy_owned(bytes))
+    }
+
     /// Starts serving the streams of a container that has been created.
     pub(crate) fn serve(self, directory: &Path, bundle: &Bundle) -> io::Result<Streams> {
         let spec = &bundle.plan.spec;
@@ -77,15 +91,15 @@ impl SupervisorEnds {
                 stdin,
                 stdout,
                 stderr,
-            } => (stdin, (stdout, Some(stderr)), None),
-            Self::Terminal(container) => {
-                let controller = pty::controller(&container)?;
+            } => (stdin, (stdout, stderr), None),
+            Self::Terminal { socket, stderr } => {
+                let controller = pty::controller(&socket)?;
                 let stdin = if spec.open_stdin {
                     Some(controller.try_clone()?)
                 } else {
                     None
                 };
-                (stdin, (controller.try_clone()?, None), Some(controller))
+                (stdin, (controller.try_clone()?, stderr), Some(controller))
             }
         };
 

@@ -12,7 +12,7 @@ use std::time::Duration;
 use http_body_util::combinators::BoxBody;
 use http_body_util::{BodyExt, Empty, Full, Limited};
 use hyper::body::{Body, Bytes, Frame, Incoming};
-use hyper::header::{CONNECTION, CONTENT_TYPE, HOST, HeaderName, UPGRADE, USER_AGENT};
+use hyper::header::{CONNECTION, CONTENT_TYPE, HOST, HeaderName, SERVER, UPGRADE, USER_AGENT};
 use hyper::upgrade::Upgraded;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
@@ -20,6 +20,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use shoal_protocol::Level;
 use shoal_protocol::docker_api::{MARK_END, NO_QUORUM, Swarm};
 use shoal_protocol::endpoint::TcpEndpoint;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -503,11 +504,11 @@ impl Client {
             Target::Tcp(_, None) if is_parse_error => {
                 Some("the response is not HTTP; if the daemon uses TLS, add --tlsverify".to_owned())
             }
-            Target::Ssh(_) | Target::Context(_) => self.dialer.get().map(|dialer| {
+            Target::Ssh(_) | Target::Context(_) => self.dialer.get().map(|_| {
                 // The advice after the semicolon is for a user on that machine.
                 let cause = error.source().unwrap_or(error).to_string();
                 let cause = cause.split(';').next().unwrap_or_default();
-                format!("{cause}; {}", dialer.advice())
+                format!("{cause}; check that the daemon is running there and that this user can open its socket")
             }),
             Target::Tcp(_, None) | Target::Unix(_) => None,
         };
@@ -536,14 +537,20 @@ pub(crate) fn response_timeout(timeout: Duration) -> CliError {
 /// Converts a response with an error status to an error.
 async fn response_error(response: Response<Incoming>) -> CliError {
     let status = response.status();
+    let server = response.headers().get(SERVER);
+    let level = server.and_then(|server| Level::from_product(server.to_str().ok()?));
     let body = match collect(response).await {
         Ok(body) => body,
         Err(error) => return error,
     };
 
+    let mut message = error_message(&body).unwrap_or_else(|| status.to_string());
+    if let Some(level) = level.filter(|level| *level < Level::OLDEST) {
+        message.push_str(&format!("; the daemon is shoal {level}, which is too old for this client, so use the client of {level}"));
+    }
     CliError::Daemon {
         status: status.as_u16(),
-        message: error_message(&body).unwrap_or_else(|| status.to_string()),
+        message,
     }
 }
 

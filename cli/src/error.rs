@@ -122,18 +122,6 @@ impl CliError {
         KnownError::parse(&self.to_string())
     }
 
-    /// Returns true if the response may come from a daemon that is too old for the route. On its read-only sockets,
-    /// such a daemon responds with 403.
-    pub(crate) fn is_unknown_route(&self) -> bool {
-        matches!(
-            self,
-            Self::Daemon {
-                status: 403 | 404 | 501,
-                ..
-            }
-        )
-    }
-
     /// Returns true if the daemon or its cluster was out of reach, which says nothing about the request.
     pub(crate) fn is_outage(&self) -> bool {
         matches!(

@@ -1,7 +1,7 @@
 //! Shared flags and output formats of all listings: table, JSON or a template.
 
 use std::collections::BTreeMap;
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, Write};
 
 use serde::Serialize;
 use serde_json::Value;
@@ -182,11 +182,6 @@ pub(crate) fn capital(text: &str) -> String {
         Some(first) => first.to_uppercase().chain(chars).collect(),
         None => String::new(),
     }
-}
-
-/// Returns true if all output goes to a terminal. Otherwise a script may parse it, so it keeps its released format.
-pub(crate) fn is_for_people() -> bool {
-    io::stdout().is_terminal() && io::stderr().is_terminal()
 }
 
 /// Returns an ID as listings show it: shortened, unless `--no-trunc` is given.

@@ -58,14 +58,7 @@ impl RegistryArgs {
 /// Returns true if the tag of a service's image resolves to a different image than its tasks run.
 pub(crate) async fn has_new_image(client: &Client, service: &str) -> Result<bool, CliError> {
     let path = format!("/shoal/services/{}/image", escape(service));
-    let response: Value = match client.get(&path).await {
-        Ok(response) => response,
-        // Daemons before 0.3 do not have this route.
-        Err(CliError::Daemon {
-            status: 404 | 501, ..
-        }) => return Ok(false),
-        Err(error) => return Err(error),
-    };
+    let response: Value = client.get(&path).await?;
 
     // If the image has changed, the update returns the same warning.
     let is_changed = response["Changed"] == true;

@@ -30,7 +30,7 @@ mod failure;
 mod file_io;
 mod layout;
 mod metrics;
-mod migration_backup;
+mod migrate;
 mod rewrite;
 #[cfg(test)]
 mod tests;
@@ -194,7 +194,7 @@ impl Batch {
 
     /// Returns true if the backup from before the layout migration must be deleted after this batch.
     fn invalidates_backup(&self) -> bool {
-        self.forget_cluster || self.scrub || self.required_level() > Level::FIRST
+        self.forget_cluster || self.scrub || self.required_level() > Level::OLDEST
     }
 }
 
@@ -234,17 +234,14 @@ fn open_with(wrap: &FileWrapper, data_dir: &Path) -> Result<(Disk, Loaded), Disk
 
     drop_page_cache(wrap, &path)?;
     let (opened, (mut loaded, version)) = open_store(wrap, &path, true, |database| {
-        let (loaded, version) = layout::load(database)?;
-        if version < layout::VERSION_MIN {
-            migration_backup::create(data_dir, &path, &loaded.records)
-                .map_err(LayoutError::Backup)?;
-        }
+        let (loaded, version) = migrate::load(database)?;
+        migrate::back_up(data_dir, &path, version, &loaded.records).map_err(LayoutError::Backup)?;
         Ok((loaded, version))
     })?;
 
     loaded.incarnation += 1;
-    let to_migrate = (version < layout::VERSION_MIN).then_some(loaded.records.as_slice());
-    layout::record_start(&opened.database, loaded.incarnation, to_migrate)
+    migrate::raise_layout(&opened.database, version, &loaded.records)
+        .and_then(|()| layout::record_start(&opened.database, loaded.incarnation))
         .map_err(|error| disk_error(&path, error))?;
 
     let (jobs, queue) = mpsc::channel(QUEUE_MAX);

@@ -63,7 +63,7 @@ pub struct GossipError {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Advertisement {
     pub address: SocketAddr,
-    /// The node's report; `None` if there is none with a valid signature, as before version 0.3.
+    /// The node's report; `None` if there is none with a valid signature.
     pub report: Option<Arc<str>>,
     /// The node's incarnation and the version of its keys.
     version: (u64, u64),

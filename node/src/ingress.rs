@@ -109,14 +109,12 @@ pub trait Tunnels: Send + Sync + 'static {
     /// Opens a stream to `node`. May take a long time if the node is gone, as the ingress applies its own timeouts.
     async fn open(&self, node: NodeId) -> io::Result<Box<dyn TunnelStream>>;
 
-    /// Opens a stream that the other node has to pass to [`IngressHandle::serve_trunk`]; `None` if its version does not
-    /// support trunks. The token is cancelled once new tunnels should use another trunk.
+    /// Opens a stream that the other node has to pass to [`IngressHandle::serve_trunk`]. The token is cancelled once new
+    /// tunnels should use another trunk.
     async fn open_trunk(
         &self,
-        _node: NodeId,
-    ) -> io::Result<Option<(Box<dyn TunnelStream>, CancellationToken)>> {
-        Ok(None)
-    }
+        node: NodeId,
+    ) -> io::Result<(Box<dyn TunnelStream>, CancellationToken)>;
 
     /// Opens a stream for datagrams, which the other node has to pass to [`IngressHandle::serve_datagrams`].
     async fn open_datagrams(&self, node: NodeId) -> io::Result<Box<dyn TunnelStream>>;

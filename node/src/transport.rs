@@ -27,7 +27,7 @@ use shoal_control::membership::links::LinkSample;
 use shoal_control::membership::view::{PathSample, ProbeOutcome};
 use shoal_protocol::credentials::token::{Role, RoleGrant};
 use shoal_protocol::peer::message::PeerMessage;
-use shoal_protocol::{Level, NodeId, TaskId, WallTime};
+use shoal_protocol::{NodeId, TaskId, WallTime};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 use zeroize::Zeroizing;
@@ -442,20 +442,13 @@ impl TransportHandle {
         self.open(node, protocols::TUNNEL).await
     }
 
-    /// Opens a stream for many tunnels to a linked node; `None` if its version does not support trunks. The token is
-    /// cancelled when the stream's link is replaced.
-    pub async fn open_trunk(
-        &self,
-        node: NodeId,
-    ) -> io::Result<Option<(PeerStream, CancellationToken)>> {
+    /// Opens a stream for many tunnels to a linked node. The token is cancelled when the stream's link is replaced.
+    pub async fn open_trunk(&self, node: NodeId) -> io::Result<(PeerStream, CancellationToken)> {
         let link = tokio::time::timeout(OPEN_TIMEOUT, self.link_to(node)).await?;
         let link = link.ok_or(io::ErrorKind::NotConnected)?;
-        if link.level < Level::INGRESS_NODES {
-            return Ok(None);
-        }
 
         let stream = self.open(node, protocols::TRUNK).await?;
-        Ok(Some((stream, link.retired.child_token())))
+        Ok((stream, link.retired.child_token()))
     }
 
     /// Opens a tunnel for datagrams to a linked node. If the node's version does not support them, the first read
@@ -493,13 +486,11 @@ impl TransportHandle {
                 .await
                 .ok_or(io::ErrorKind::NotConnected)?;
 
-            let framed = protocols::framed(&protocol, link.level);
             let tie = link.register_stream(&protocol);
-            let is_framed = framed.is_some();
-            let protocols = vec![framed.unwrap_or(protocol)];
+            let is_framed = protocols::FRAMED.contains(&protocol);
 
-            let stream = self
-                .open_on(link.peer_id, link.connection, protocols)
+            let (stream, _) = self
+                .open_on(link.peer_id, link.connection, vec![protocol])
                 .await?;
             Ok(PeerStream::on_link(stream, tie, permit, is_framed))
         };
@@ -527,7 +518,7 @@ impl TransportHandle {
         peer: libp2p::PeerId,
         connection: libp2p::swarm::ConnectionId,
         protocols: Vec<libp2p::StreamProtocol>,
-    ) -> io::Result<libp2p::Stream> {
+    ) -> io::Result<(libp2p::Stream, libp2p::StreamProtocol)> {
         let (reply, opened) = oneshot::channel();
         let command = Command::Open {
             peer,
@@ -540,8 +531,7 @@ impl TransportHandle {
             .await
             .map_err(|_| io::ErrorKind::NotConnected)?;
 
-        let (stream, _) = opened.await.map_err(|_| io::ErrorKind::NotConnected)??;
-        Ok(stream)
+        opened.await.map_err(|_| io::ErrorKind::NotConnected)?
     }
 }
 

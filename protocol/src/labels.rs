@@ -1,14 +1,12 @@
 //! shoal's own labels, which carry the settings that Docker's API has no field for.
 //!
-//! [`table`] has a row for each. This module parses values by these rows, refuses labels that are misspelt or in the
-//! wrong place, and determines which level a write needs. The module of each feature decides what a setting means
-//! together with the rest of a spec.
+//! [`table`] has a row for each. This module parses values by these rows, and refuses labels that are misspelt or in
+//! the wrong place. The module of each feature decides what a setting means together with the rest of a spec.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::time::Duration;
 
-use crate::level::Level;
 use crate::object::network::NetworkRequest;
 use crate::spec::{LABEL_STACK, ServiceSpec, SpecError};
 use crate::text::units::{Bytes, Nanos};
@@ -38,8 +36,6 @@ pub struct Label {
     pub place: Place,
     /// The values that it accepts.
     pub value: ValueType,
-    /// The feature that it enables, if the first level lacks that feature.
-    pub feature: Option<Feature>,
     /// The flag of `shoal service update` that sets it to the flag's value.
     pub flag: Option<&'static str>,
     /// Its effect, in Markdown for the reference page.
@@ -80,17 +76,6 @@ pub enum ValueType {
     Internal,
 }
 
-/// A feature that requires a cluster level.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Feature {
-    /// Its name in error messages.
-    pub name: &'static str,
-    /// The level that it needs.
-    pub level: Level,
-    /// The only value of the label that enables it; `None` if all do.
-    pub only_for: Option<&'static str>,
-}
-
 /// Returns the row of a label; `None` if it is not one of shoal's.
 pub fn find(name: &str) -> Option<&'static Label> {
     let pattern = without_port(name).0;
@@ -124,23 +109,6 @@ fn without_port(name: &str) -> (String, Option<String>) {
         .filter(|part| part.starts_with(|char: char| char.is_ascii_digit()))
         .map(|part| std::mem::replace(part, PORT).to_owned());
     (parts.join("."), port)
-}
-
-/// Returns the features that a write enables through new or changed labels. Only such a write is refused below their
-/// level, since older versions stored any label.
-pub fn new_features(spec: &ServiceSpec, before: Option<&ServiceSpec>) -> Vec<Feature> {
-    let mut features = Vec::new();
-    for (name, value) in &spec.labels {
-        let is_new = before.and_then(|before| before.labels.get(name)) != Some(value);
-        if let Some(feature) = find(name).and_then(|label| label.feature)
-            && is_new
-            && feature.only_for.is_none_or(|only| only == value)
-            && !features.contains(&feature)
-        {
-            features.push(feature);
-        }
-    }
-    features
 }
 
 /// Refuses a label of a service or its containers that is unknown or in the wrong place, unless the service had it

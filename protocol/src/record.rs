@@ -74,7 +74,7 @@ pub enum Key {
     /// The addresses that a node needs in each network ([`crate::network::address::Demand`]).
     Demand(NodeId),
     /// A record of any kind that was added later, identified by `tag`. Versions that do not know the kind can still
-    /// merge and forward the record. No version below level 3 can read such a key.
+    /// merge and forward the record.
     Other {
         /// The kind. From [`STATUS_TAGS`] on, the record is a status of the node `about`. Below that it is part of
         /// the catalog, except for task templates ([`Key::template`]).
@@ -95,7 +95,7 @@ const TEMPLATE_TAG: u8 = 2;
 pub const PROVISIONAL_TAG: u8 = STATUS_TAGS;
 
 impl Key {
-    /// The level of the cluster ([`crate::Level`]); absent while that is [`crate::Level::FIRST`].
+    /// The level of the cluster ([`crate::Level`]). Version 0.1 wrote no such record.
     pub const LEVEL: Key = Key::Other {
         tag: 1,
         about: 0,
@@ -146,15 +146,6 @@ impl Key {
     pub fn provisional_of(&self) -> Option<NodeId> {
         self.status_of()
             .filter(|node| *self == Self::provisional(*node))
-    }
-
-    /// Returns the lowest level at which a version can read this key.
-    pub fn level(&self) -> Level {
-        if matches!(self, Self::Other { .. }) {
-            Level(3)
-        } else {
-            Level::FIRST
-        }
     }
 
     /// Returns the only node that may author this record, if it is a status; `None` for desired state, which managers
@@ -247,13 +238,9 @@ impl Record {
     /// Returns the lowest level that a node needs to store this record. The record of the cluster level needs the level
     /// that it names.
     pub fn level(&self) -> Level {
-        let named = match &self.body {
-            Some(body) if self.key == Key::LEVEL => {
-                crate::codec::decode::<Level>(body).unwrap_or(Level::FIRST)
-            }
-            Some(_) | None => Level::FIRST,
-        };
-        named.max(self.key.level())
+        let body = self.body.as_ref().filter(|_| self.key == Key::LEVEL);
+        let named = body.and_then(|body| crate::codec::decode(body).ok());
+        Level::OLDEST.max(named.unwrap_or_default())
     }
 
     /// Returns true for a tombstone that every listed node has on disk.

@@ -1,4 +1,4 @@
-//! The releases of a stack as the catalog stores them. They need [`crate::Level::STORED_RELEASES`].
+//! The releases of a stack as the catalog stores them.
 //!
 //! A stack has two records. [`StackRecord`] has the results of its last releases, and the progress of a running one. The
 //! plan of that release is a record of its own, because it is large and seldom changes. The package `shoal-release` defines

@@ -32,14 +32,12 @@ pub struct StatusReport {
     /// Problems of the cluster; empty if it is healthy.
     pub warnings: Vec<String>,
     /// The same problems with their keys, by which alerts and clients tell a new problem from an old one.
-    /// Empty before version 0.4.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<Problem>,
     /// Features that this node's setup lacks. These are not faults.
     pub notes: Vec<String>,
     /// Services that lack tasks. These are problems of their users, not of the cluster.
-    /// `None` if the daemon does not report them, as in version 0.1.
-    pub services: Option<Vec<UnderReplicatedService>>,
+    pub services: Vec<UnderReplicatedService>,
     /// The HTTP routes.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub routes: Vec<RouteStatus>,
@@ -170,7 +168,6 @@ pub struct LinkReport {
     /// Round-trip time of the last ping in milliseconds; `None` until the first response.
     pub round_trip_ms: Option<f64>,
     /// Grace period in milliseconds for which the node may be unresponsive before failed probes mark it as down.
-    /// `None` before version 0.3.
     pub patience_ms: Option<u64>,
 }
 
@@ -183,7 +180,7 @@ mod tests {
         let json = r#"{"New": 1, "Nodes": [{"State": "asleep", "Link": {}}]}"#;
         let status: StatusReport = serde_json::from_str(json).unwrap();
 
-        assert_eq!(status.services, None);
+        assert_eq!(status.services, []);
         assert_eq!(status.nodes[0].state, "asleep");
         assert_eq!(status.nodes[0].link, Some(LinkReport::default()));
     }

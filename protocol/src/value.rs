@@ -242,21 +242,19 @@ impl Value {
         }
     }
 
-    /// Encodes the value as the body of a record. Fields that were added after version 0.1 are omitted while they are
-    /// zero, because that version rejects them.
+    /// Encodes the value as the body of a record. A field that the previous release lacks is omitted while it is zero,
+    /// because that version rejects it in all records but statuses.
     pub fn encode(&self) -> Result<Vec<u8>, CodecError> {
         match self {
-            Self::Cluster(value) => {
-                codec::encode_truncated(usize::from(value.shown.is_empty()), value)
-            }
+            Self::Cluster(value) => codec::encode(value),
             Self::Voters(value) => codec::encode(value),
             Self::Claim(value) => codec::encode(value),
             Self::Node(value) => codec::encode(value),
-            Self::Service(value) => codec::encode_truncated(value.trailing_zero_fields(), value),
+            Self::Service(value) => codec::encode(value),
             Self::Progress(value) => codec::encode(value),
-            Self::Slot(value) => codec::encode_truncated(value.trailing_zero_fields(), value),
-            Self::NodeStatus(value) => codec::encode_truncated(value.trailing_zero_fields(), value),
-            Self::TaskReport(value) => codec::encode_truncated(value.trailing_zero_fields(), value),
+            Self::Slot(value) => codec::encode_truncated(usize::from(!value.keeps_running), value),
+            Self::NodeStatus(value) => codec::encode(value),
+            Self::TaskReport(value) => codec::encode(value),
             Self::Object(value) => codec::encode(value),
             Self::Requests(value) => codec::encode(value),
             Self::Lineage(value) => codec::encode(value),
@@ -269,7 +267,7 @@ impl Value {
             Self::Stack(value) => codec::encode(value),
             Self::ReleasePlan(value) => codec::encode(value),
             Self::Provisional(value) => codec::encode(value),
-            Self::Volume(value) => codec::encode_truncated(value.trailing_zero_fields(), value),
+            Self::Volume(value) => codec::encode(value),
         }
     }
 }
@@ -458,10 +456,10 @@ mod round_trip {
     use crate::record::SlotName;
     use crate::spec::{GenericResources, PortConfig};
 
-    /// Version 0.1 refuses a frame with one byte more.
     #[test]
-    fn golden_bytes_of_a_service_as_version_0_1_reads_it() {
-        let service = ServiceObject {
+    fn a_service_that_version_0_1_has_stored_is_read() {
+        let stored = [codec::VERSION, 1, 1, 2, 2, b'{', b'}', 0, 0, 0, 0, 0];
+        let want = ServiceObject {
             index: 1,
             created: WallTime(1),
             updated: WallTime(2),
@@ -479,20 +477,7 @@ mod round_trip {
             skips_checks: false,
             hold: None,
         };
-        let want = [codec::VERSION, 1, 1, 2, 2, b'{', b'}', 0, 0, 0, 0, 0];
-        assert_eq!(Value::Service(service).encode().unwrap(), want);
-        let cluster = ClusterObject::first(
-            crate::ClusterId(1),
-            NodeId(1),
-            String::new(),
-            Vec::new(),
-            WallTime(0),
-        );
-        let whole = codec::encode(&cluster).unwrap();
-        assert_eq!(
-            Value::Cluster(cluster).encode().unwrap(),
-            whole[..whole.len() - 1]
-        );
+        assert_eq!(codec::decode(&stored), Ok(want));
     }
 
     #[test]
@@ -502,7 +487,6 @@ mod round_trip {
             body.extend([3, b'n', b'e', b'w']);
             Value::decode(&key, SCHEMA, &body)
         };
-        // The last field is there only if it says something.
         let status = NodeStatus {
             hostname: "n1".to_owned(),
             unwritten_volumes: ["conf".to_owned()].into(),

@@ -72,9 +72,6 @@ impl Identity {
 }
 
 /// Records which of the volumes with one name holds the data, and which node keeps its copy.
-///
-/// Below [`crate::Level::REMEMBERED_DATA`] only volumes with a standby have one, and the fields from `services` on are
-/// zero.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeRecord {
     /// Name of the volume.
@@ -171,20 +168,6 @@ impl VolumeRecord {
             promoted.probation = None;
         }
     }
-
-    /// Returns the number of trailing fields that are zero. Each encodes to one byte.
-    pub(crate) fn trailing_zero_fields(&self) -> usize {
-        let unset = [
-            self.promoted.is_none(),
-            self.fence.is_none(),
-            self.retired == WallTime(0),
-            self.chosen.is_none(),
-            self.destination.is_none(),
-            self.hostname.is_empty(),
-            self.services.is_empty(),
-        ];
-        unset.into_iter().take_while(|is_unset| *is_unset).count()
-    }
 }
 
 /// A compare-and-set of a volume's record. `None` stands for no record.
@@ -196,8 +179,8 @@ pub struct VolumeChange {
     pub to: Option<VolumeRecord>,
 }
 
-/// Encodes changes as level 4 does. Their records are nested in a message, where no field can be appended.
-pub(crate) mod level_4 {
+/// The encoding of [`crate::write::Write::UpdateStandbyVolumes`], whose records have only their first fields.
+pub(crate) mod short_form {
     use std::collections::BTreeSet;
 
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -251,12 +234,6 @@ pub(crate) mod level_4 {
                 to: change.to.map(VolumeRecord::from),
             }
         }
-    }
-
-    /// Returns true if a change can be encoded without loss.
-    pub(crate) fn can_encode(change: &VolumeChange) -> bool {
-        let mut records = change.from.iter().chain(&change.to);
-        records.all(|record| VolumeRecord::from(Record::from(record)) == *record)
     }
 
     pub(crate) fn serialize<S: Serializer>(

@@ -11,7 +11,7 @@ use crate::object::{FileSpec, Kind, Sealed};
 use crate::spec::{Availability, NodeSpec, ServiceSpec};
 use crate::time::WallTime;
 use crate::value::{Alerts, ClusterObject, Rebalance};
-use crate::volume::{VolumeChange, level_4};
+use crate::volume::{VolumeChange, short_form};
 
 pub mod handover;
 pub(crate) mod outcome;
@@ -140,36 +140,35 @@ pub enum Write {
         /// Identifier of the object.
         id: ObjectId,
     },
-    /// Finishes an upgrade: from then on nodes may write formats that need this level. Versions below level 3 do not
-    /// know this request.
+    /// Finishes an upgrade: from then on nodes may write formats that need this level.
     RaiseLevel {
         /// The new level of the cluster.
         to: Level,
     },
-    /// Stores or removes certificates and ACME accounts. Versions below level 4 do not know this request.
+    /// Stores or removes certificates and ACME accounts.
     UpdateTls {
         /// The changes, which are applied atomically.
         changes: Vec<TlsChange>,
     },
-    /// The form of [`Write::UpdateVolumes`] that level 4 reads: see [`Write::update_volumes`].
+    /// A short form of [`Write::UpdateVolumes`], which only version 0.7 still sends.
     UpdateStandbyVolumes {
         /// The changes, each with the record that it replaces.
-        #[serde(with = "level_4")]
+        #[serde(with = "short_form")]
         changes: Vec<VolumeChange>,
     },
-    /// Starts or ends a run of a scheduled job, if that is due. Needs [`Level::SCHEDULES`].
+    /// Starts or ends a run of a scheduled job, if that is due.
     AdvanceSchedule {
         /// Identifier of the job.
         id: ServiceId,
         /// The time on which the voters agree; `None` if they do not.
         now: Option<WallTime>,
     },
-    /// Starts a run of a scheduled job now. Needs [`Level::SCHEDULES`].
+    /// Starts a run of a scheduled job now.
     RunJob {
         /// Identifier of the job.
         id: ServiceId,
     },
-    /// Begins the rebalancing of a service, or stores its next step. Needs [`Level::REBALANCING`].
+    /// Begins the rebalancing of a service, or stores its next step.
     Rebalance {
         /// Identifier of the service.
         id: ServiceId,
@@ -180,26 +179,26 @@ pub enum Write {
         /// The next step.
         after: Box<Rebalance>,
     },
-    /// Records the alerts that were sent to the webhook. Needs [`Level::ALERTS`].
+    /// Records the alerts that were sent to the webhook.
     RecordAlerts {
         /// The whole new record.
         alerts: Alerts,
     },
-    /// Changes the records of volumes atomically. Needs [`Level::REMEMBERED_DATA`].
+    /// Changes the records of volumes atomically.
     UpdateVolumes {
         /// The changes, each with the record that it replaces.
         changes: Vec<VolumeChange>,
     },
-    /// Starts a run of a job that follows the ingress nodes, unless one is in progress. Needs [`Level::INGRESS_NODES`].
+    /// Starts a run of a job that follows the ingress nodes, unless one is in progress.
     RunForIngressNodes {
         /// Identifier of the job.
         id: ServiceId,
         /// The public addresses of the healthy ingress nodes.
         addresses: Vec<std::net::IpAddr>,
     },
-    /// Changes several services at once. Needs [`Level::RELEASES`].
+    /// Changes several services at once.
     ServiceBatch(Box<handover::ServiceBatch>),
-    /// Begins, extends or ends the holds of a deployment. Needs [`Level::RELEASES`].
+    /// Begins, extends or ends the holds of a deployment.
     Hold {
         /// Identifiers of the services.
         services: Vec<ServiceId>,
@@ -208,14 +207,14 @@ pub enum Write {
         /// What happens to the holds.
         step: handover::HoldStep,
     },
-    /// Begins or advances the release of a stack. Needs [`Level::STORED_RELEASES`].
+    /// Begins or advances the release of a stack.
     Stack {
         /// Name of the stack.
         name: String,
         /// The change of its record.
         change: Box<stack::StackChange>,
     },
-    /// Starts a run of the job that sets DNS records, unless one is in progress. Needs [`Level::DNS_CHALLENGES`].
+    /// Starts a run of the job that sets DNS records, unless one is in progress.
     RunForDnsChallenge {
         /// Identifier of the job.
         id: ServiceId,
@@ -236,15 +235,6 @@ pub enum CredentialsChange {
 }
 
 impl Write {
-    /// Returns the write that changes records of volumes, in the oldest form that has all their fields.
-    pub fn update_volumes(changes: Vec<VolumeChange>) -> Self {
-        if changes.iter().all(level_4::can_encode) {
-            Self::UpdateStandbyVolumes { changes }
-        } else {
-            Self::UpdateVolumes { changes }
-        }
-    }
-
     /// Refuses a write that is invalid regardless of the cluster's state. Every spec is checked here before it is
     /// written.
     pub fn check(&self) -> Result<(), WriteError> {

@@ -138,7 +138,7 @@ run_shard-8() {
   run_selected --profile shard-8
 }
 
-part shard-9 'upgrades from all releases'
+part shard-9 'upgrades from the previous release, and the backups of all releases'
 run_shard-9() {
   run_selected --profile shard-9
 }
@@ -217,7 +217,7 @@ part programs 'a dozen well-known programs outlive updates, reboots and drains' 
 part program-clusters 'etcd, Galera and Alertmanager form clusters' "$(e2e ^programs::clusters::)"
 part applications 'WordPress, Radicale and Prometheus keep their data through updates of their stacks' \
   "$(e2e ^programs::applications::)"
-part upgrade 'upgrades from released versions, in clusters and in an emulated machine' \
+part upgrade 'upgrades from the previous release, in clusters and in an emulated machine' \
   "$(e2e '^upgrade::|^machine::the_package_upgrades')"
 part docker 'the docker driver, and the embedded one beside Docker Engine' \
   '(binary(drivers) & test(/^(docker|odd_images|embedded::(names|firewalls))::/)) | test(::docker_parity::)'
@@ -263,7 +263,7 @@ run_workflow() {
   fi
 }
 
-part crates "licences, advisories, each program alone as 'cargo install' builds it, and rustdoc"
+part crates "licences, advisories, each program alone as 'cargo install' builds it, the fuzz targets, and rustdoc"
 run_crates() {
   local program
   need_cargo_deny
@@ -274,6 +274,7 @@ run_crates() {
   for program in shoal-node shoal-cli; do
     stage "$program alone" cargo check --quiet --locked --package "$program"
   done
+  stage 'the fuzz targets' scripts/fuzz --check
   # Links to private items help the readers of the code. The client is left out because its doc comments are its help text.
   RUSTDOCFLAGS="--deny warnings --allow rustdoc::private-intra-doc-links" \
     stage rustdoc cargo doc --quiet --workspace --exclude shoal-cli --no-deps --document-private-items

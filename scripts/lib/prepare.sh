@@ -58,7 +58,7 @@ need_python_module() {
 }
 
 build_programs() {
-  SHOAL_BIN_DIR=$(scripts/build)
+  SHOAL_BIN_DIR=$(scripts/build --tests)
   export SHOAL_BIN_DIR
 }
 
@@ -222,8 +222,7 @@ prepare_machine() {
   need openssl openssl
   need_newest_client
   SHOAL_PROFILE=${package_profile:-dev} stage 'build the packages' build_packages
-  build_release 147022e
-  build_release e5d2c459
+  build_release "$LAST_RELEASE"
 }
 
 prepare_manual() {
@@ -252,7 +251,6 @@ prepare_page() {
 
 prepare_paths() {
   need wireguard-go wireguard-go
-  build_release e5d2c459
 }
 
 prepare_programs() {
@@ -266,7 +264,6 @@ prepare_programs() {
 
 prepare_relays() {
   need docker-registry docker-registry
-  build_release e5d2c459
 }
 
 prepare_services() {
@@ -290,9 +287,6 @@ prepare_tutorial() {
 }
 
 prepare_upgrade() {
-  local commit
   prepare_databases
-  for commit in c7ddfca 147022e e5d2c459 984fa14 5a561b2 ed8bd14 06991b0 "$LAST_RELEASE"; do
-    build_release "$commit"
-  done
+  build_release "$LAST_RELEASE"
 }

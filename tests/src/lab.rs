@@ -14,7 +14,6 @@ use std::fs;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
@@ -527,13 +526,8 @@ impl Lab {
             .map(|node| node.address().to_string())
             .collect();
 
-        // Version 0.4.0, the baseline of benchmarks, accepts the number only in quotes.
-        let mut version = Command::new(self.config.bin_dir.join("shoald"));
-        let is_0_4_0 = version.arg("--version").output()?.stdout == b"shoald 0.4.0\n";
-        let quote = if is_0_4_0 { "\"" } else { "" };
-
         Ok(format!(
-            "join = {seeds:?}\nbootstrap-expect = {quote}{}{quote}\ncluster-secret-file = {:?}\n",
+            "join = {seeds:?}\nbootstrap-expect = {}\ncluster-secret-file = {:?}\n",
             seeds.len(),
             self.secret_file()
         ))

@@ -28,6 +28,9 @@ pub const PASSPHRASE: &str = "released";
 
 const TAR_WAIT: Duration = Duration::from_secs(60);
 
+/// The commit of the previous release.
+pub const PREVIOUS: &str = "22c19f4";
+
 /// What a record holds. Each variant includes those before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Contents {
@@ -72,6 +75,11 @@ impl Release {
             .unwrap_or_default()
             .to_string_lossy()
             .into_owned()
+    }
+
+    /// Returns true if it shares a cluster with this version. Only then its record has its messages and its surface.
+    pub fn is_previous(&self) -> bool {
+        self.commit() == PREVIOUS
     }
 
     /// Returns what its record has to hold. That is everything, unless the release is named here.

@@ -52,9 +52,6 @@ impl Remote {
         if user.contains(':') {
             return Err("the address cannot contain a password; use an ssh key");
         }
-        if path.contains(':') {
-            return Err("ssh cannot forward a socket with ':' in its path");
-        }
 
         Ok(Self {
             user: user.to_owned(),

@@ -1,14 +1,12 @@
 //! Reaches a daemon's socket on another machine through `ssh`, with the user's own keys and settings.
 //!
 //! Each connection is a session that runs `system dial-stdio`, as with Docker's client, so the server need not allow
-//! forwarding. The socket is forwarded only if the machine lacks that command.
+//! forwarding.
 
 use std::io;
-use std::path::PathBuf;
 use std::time::Duration;
 
 use tokio::io::AsyncReadExt;
-use tokio::net::UnixStream;
 
 use super::remote::RUN_FIRST_LINE;
 use super::{Remote, Stream};
@@ -18,7 +16,6 @@ mod login;
 mod session;
 
 pub(crate) use login::start_session;
-use login::{SESSION_TIMEOUT, with_timeout};
 pub(crate) use session::{READY, Session};
 
 /// How long to wait for a session to close after its last output, before continuing anyway.
@@ -36,25 +33,18 @@ const CHECK_GROUP: &str = r#"is_member() { id -nG "$@" | tr ' ' '\n' | grep -qx 
 pub(super) struct Dialer {
     remote: Remote,
     connect_timeout: Duration,
-    method: Method,
-}
-
-#[derive(Debug)]
-enum Method {
     /// The input that makes a session run `system dial-stdio`.
-    Session(String),
-    /// The local end of the forwarded socket.
-    Forwarded(PathBuf),
+    input: String,
 }
 
 impl Dialer {
     /// Determines how to reach the machine's daemon. Logs in unless this process already has.
     pub(super) async fn open(remote: &Remote, connect_timeout: Duration) -> Result<Self, CliError> {
-        let method = find_method(remote, connect_timeout).await;
+        let input = dial_input(remote, connect_timeout).await;
         Ok(Self {
             remote: remote.clone(),
             connect_timeout,
-            method: method.map_err(|error| connect_error(remote, &error))?,
+            input: input.map_err(|error| connect_error(remote, &error))?,
         })
     }
 
@@ -62,58 +52,35 @@ impl Dialer {
         &self.remote
     }
 
-    /// Returns what the user should check if a connection closes without a response.
-    pub(super) fn advice(&self) -> &'static str {
-        match self.method {
-            Method::Session(_) => {
-                "check that the daemon is running there and that this user can open its socket"
-            }
-            Method::Forwarded(_) => {
-                "check that the daemon is running there and that this user can open its socket; the machine has no \
-                 shoal 0.3 or newer in its PATH, so its sshd_config must also enable AllowTcpForwarding and \
-                 AllowStreamLocalForwarding"
-            }
-        }
-    }
-
     /// Opens a connection to the daemon.
     pub(super) async fn connect(&self) -> Result<Box<dyn Stream>, CliError> {
-        let stream = self.open_stream().await;
-        stream.map_err(|error| connect_error(&self.remote, &error))
-    }
-
-    async fn open_stream(&self) -> io::Result<Box<dyn Stream>> {
-        match &self.method {
-            Method::Session(input) => {
-                let (session, _) = start_session(&self.remote, self.connect_timeout, input).await?;
-                Ok(Box::new(session))
-            }
-            Method::Forwarded(socket) => {
-                let stream = with_timeout(SESSION_TIMEOUT, UnixStream::connect(socket)).await?;
-                Ok(Box::new(stream))
-            }
-        }
+        let started = start_session(&self.remote, self.connect_timeout, &self.input).await;
+        let (session, _) = started.map_err(|error| connect_error(&self.remote, &error))?;
+        Ok(Box::new(session))
     }
 }
 
-async fn find_method(remote: &Remote, connect_timeout: Duration) -> io::Result<Method> {
+/// Returns the input that makes a session run `system dial-stdio`.
+async fn dial_input(remote: &Remote, connect_timeout: Duration) -> io::Result<String> {
     let mut found = examine(remote, connect_timeout).await?;
-    if found.needs_new_login() {
+    if found.group == Group::ByNewLogin {
         login::retire(remote).await;
         found = examine(remote, connect_timeout).await?;
     }
 
     let Some(program) = found.program else {
-        return login::forward_socket(remote).await.map(Method::Forwarded);
+        return Err(io::Error::other(
+            "the machine has neither shoal nor docker in its PATH; install shoal there",
+        ));
     };
 
     let dial = dial_command(remote, program);
     let line = format!("{SET_PATH}; echo {READY}; exec {dial}");
     if found.group == Group::BySg {
         let shell = quote(RUN_FIRST_LINE);
-        return Ok(Method::Session(format!("exec sg shoal -c {shell}\n{line}")));
+        return Ok(format!("exec sg shoal -c {shell}\n{line}"));
     }
-    Ok(Method::Session(line))
+    Ok(line)
 }
 
 /// Looks for a binary that has `system dial-stdio`. `shoal import` reads from machines that only have Docker.
@@ -190,15 +157,6 @@ impl Findings {
             .find(|name| words.contains(name));
         Self { program, group }
     }
-
-    fn needs_new_login(&self) -> bool {
-        match self.group {
-            Group::Current => false,
-            // sshd opens a forwarded socket itself, with the groups of the login.
-            Group::BySg => self.program.is_none(),
-            Group::ByNewLogin => true,
-        }
-    }
 }
 
 fn dial_command(remote: &Remote, program: &str) -> String {
@@ -224,10 +182,13 @@ mod tests {
             ("shoal", false),
             ("", false),
             ("sg shoal", false),
-            ("sg", true),
             ("outdated shoal", true),
         ] {
-            assert_eq!(Findings::parse(found).needs_new_login(), want, "{found}");
+            assert_eq!(
+                Findings::parse(found).group == Group::ByNewLogin,
+                want,
+                "{found}"
+            );
         }
     }
 }

@@ -14,14 +14,12 @@ pub(super) mod update;
 
 use clap::Subcommand;
 
-use shoal_protocol::Level;
 use shoal_protocol::docker_api::{PlanRequest, PlanReview, PlannedService};
+use shoal_protocol::spec::ServiceSpec;
 use shoal_protocol::spec::image_volumes::IMAGE_VOLUMES;
 use shoal_protocol::spec::volume_sharing::{PER_REPLICA, SHARED, VOLUMES};
-use shoal_protocol::spec::{ServiceSpec, schedule};
 
 use crate::client::Client;
-use crate::commands::cluster::upgrade;
 use crate::commands::volume;
 use crate::error::CliError;
 
@@ -86,18 +84,6 @@ struct WaitArgs {
     /// Suppress progress output
     #[arg(short, long)]
     quiet: bool,
-}
-
-/// Refuses a new schedule in an older cluster, which would run the job at once and never again.
-async fn check_schedule(
-    client: &Client,
-    spec: &ServiceSpec,
-    before: Option<&ServiceSpec>,
-) -> Result<(), CliError> {
-    if schedule::is_changed(spec, before) {
-        upgrade::require_level(client, Level::SCHEDULES, "a schedule").await?;
-    }
-    Ok(())
 }
 
 /// Refuses a change that adds replicas to a service with storage, until a label says whether they share it. `old` is

@@ -100,11 +100,8 @@ fn standby_row(copy: &StandbyStatus) -> [String; 5] {
 pub(super) async fn left_behind(client: &Client, node_id: &str) -> Vec<String> {
     let known: Vec<KnownVolume> = match client.get("/shoal/data").await {
         Ok(known) => known,
-        // An older daemon lacks the route, and one that is locked or not in a cluster has nothing to report.
-        Err(CliError::Daemon {
-            status: 404 | 501 | 503,
-            ..
-        }) => return Vec::new(),
+        // A daemon that is locked or not in a cluster has nothing to report.
+        Err(CliError::Daemon { status: 503, .. }) => return Vec::new(),
         Err(error) => {
             return vec![format!(
                 "WARNING: failed to list the volumes that stay on that node: {error}; 'shoal status' names those that \

@@ -60,11 +60,6 @@ fn lines(status: &StatusReport, width: usize, lines_max: usize) -> Vec<String> {
 
 /// Returns the problems with those of nodes that are not ready last, because the header counts these nodes anyway.
 fn by_priority(status: &StatusReport) -> Vec<&String> {
-    // Daemons before 0.4 send no keys.
-    if status.problems.is_empty() {
-        return status.warnings.iter().collect();
-    }
-
     let mut problems: Vec<&Problem> = status.problems.iter().collect();
     problems.sort_by_key(|problem| problem.key.starts_with(Problem::NODE));
     problems.iter().map(|problem| &problem.message).collect()
@@ -127,16 +122,6 @@ mod tests {
         );
         assert_eq!(lines(&problems, 30, 1), [remedy[0]]);
         assert!(lines(&problems, 30, 0).is_empty());
-    }
-
-    #[test]
-    fn problems_without_keys_keep_their_order() {
-        let mut status = status(&[("node/2", "one"), ("quorum", "two"), ("voters", "three")]);
-        status.problems.clear();
-        assert_eq!(
-            lines(&status, 40, 2),
-            [" ! one", "   … 2 not shown in full: shoal status"]
-        );
     }
 
     #[test]

@@ -371,7 +371,7 @@ impl Source<'_> {
     }
 
     fn leases(&self) -> Vec<Row> {
-        // The catalog lease is listed by its former name as well.
+        // Version 0.7 lists the catalog lease by its former name as well.
         self.snapshot
             .status
             .leases

@@ -3,6 +3,7 @@
 pub(crate) mod api_version;
 pub mod audit;
 pub(crate) mod caller;
+pub(crate) mod client_version;
 pub(crate) mod fan_out;
 pub mod filters;
 pub(crate) mod frames;

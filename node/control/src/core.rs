@@ -146,6 +146,7 @@ impl Control {
     /// Creates the state machine of a node that is a member of a cluster.
     pub fn new(boot: Boot, now: Now) -> Self {
         let replica = Replica::new(&boot);
+        let topology = TopologyTracker::new(boot.mesh_limit, replica.store());
         let mut control = Self {
             me: boot.me,
             random: StdRng::seed_from_u64(boot.seed),
@@ -164,7 +165,7 @@ impl Control {
             garbage_collector: GarbageCollector::new(now.time),
             leadership: Leadership::new(&boot, now.time),
             nodes: Nodes::new(boot.me, boot.granted, boot.addresses, now.time),
-            topology: TopologyTracker::new(boot.mesh_limit),
+            topology,
             follower: Follower::default(),
             relay: Relay::default(),
             clocks: ClockSkew::default(),

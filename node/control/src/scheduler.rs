@@ -17,7 +17,7 @@ use shoal_protocol::spec::{
     PublishedPort, Reservations, SpreadKey, TaskTemplate, generic,
 };
 use shoal_protocol::value::{NodeStatus, UnfitnessKind};
-use shoal_protocol::{Level, NodeId, ServiceId, Time, WallTime};
+use shoal_protocol::{NodeId, ServiceId, Time, WallTime};
 
 mod filter;
 mod generic_resources;
@@ -92,10 +92,6 @@ pub struct Node {
     pub devices: BTreeSet<String>,
     /// True if a Docker Engine runs the node's containers; only an engine has all drivers of logs and volumes.
     pub has_engine: bool,
-    /// True if the node's containers can have terminals.
-    pub has_terminals: bool,
-    /// True if the node has the log driver `journald`.
-    pub has_journald: bool,
     /// Named volumes on the node, each with the node for which it is being copied, if any: another one to which it
     /// moves, or this one for a backup. The copy waits for the volume's tasks to stop. Those that any node can
     /// make again are left out while they are at rest.
@@ -134,10 +130,6 @@ impl Node {
             generic: status.generic.clone(),
             devices: status.devices.clone(),
             has_engine: status.has_engine(),
-            has_terminals: status.has_engine()
-                || Level::from_version(&status.version) >= Some(Level::TERMINALS),
-            has_journald: status.has_engine()
-                || Level::from_version(&status.version) >= Some(Level::JOURNALD),
             volumes,
             unwritten_volumes: status.unwritten_volumes.clone(),
             nonempty_image_volumes: status.nonempty_image_volumes.clone(),
@@ -190,8 +182,6 @@ impl Default for Node {
             generic: GenericResources::default(),
             devices: BTreeSet::new(),
             has_engine: true,
-            has_terminals: true,
-            has_journald: true,
             volumes: BTreeMap::new(),
             nonempty_image_volumes: BTreeSet::new(),
             unwritten_volumes: BTreeSet::new(),
@@ -423,10 +413,6 @@ pub struct Request<'a> {
     pub devices: &'a [DeviceRequest],
     /// True if the task needs a feature that only Docker Engine has.
     pub needs_engine: bool,
-    /// True if the task has a terminal.
-    pub needs_terminal: bool,
-    /// True if the task has the log driver `journald`.
-    pub needs_journald: bool,
     /// True if the task belongs to a job.
     pub is_job: bool,
     /// True if the task writes to a mount, which may tie it to its node for good.
@@ -458,8 +444,6 @@ impl<'a> Request<'a> {
             leaving: BTreeMap::new(),
             devices: &template.container_spec.device_requests,
             needs_engine: needs_engine(template),
-            needs_terminal: template.container_spec.tty,
-            needs_journald: template.logs_to_journal(),
             is_job: false,
             is_stateful: is_stateful(template),
             avoid: BTreeSet::new(),

@@ -51,9 +51,7 @@ impl ClusterSecrets {
 
     /// Seals the secrets with `key`, for this cluster only.
     pub fn seal(&self, key: &ManagerKey, cluster: ClusterId) -> Result<Vec<u8>, IdentityError> {
-        // Versions before 0.4 reject the last field, so it is omitted while it is unset.
-        let plain = codec::encode_truncated(usize::from(self.peer_secret.is_none()), self);
-        let plain = Zeroizing::new(plain.map_err(|_| IdentityError::Sealed)?);
+        let plain = Zeroizing::new(codec::encode(self).map_err(|_| IdentityError::Sealed)?);
         seal::seal(&key.0, &associated_data(cluster), &plain)
     }
 

@@ -157,15 +157,6 @@ impl Overlay {
         self.paths.obstacles.subscribe()
     }
 
-    /// Sets a provisional plan for adopting the containers that the driver finds. The previous daemon's setup and its
-    /// connections stay untouched until [`Overlay::apply`] is called with the full plan.
-    pub fn set_initial_plan(&self, first: Plan) {
-        self.plans.send_if_modified(|plan| {
-            *plan = Arc::new(first);
-            false // does not wake the router thread
-        });
-    }
-
     /// Reconciles the router with the plan for the cluster's networks. Returns immediately.
     pub fn apply(&self, plan: Plan) {
         let mut plan = without_unsupported_ipv6(plan);
@@ -197,12 +188,6 @@ impl Overlay {
 
     fn parts(&self) -> MutexGuard<'_, PlanParts> {
         self.parts.lock()
-    }
-
-    /// Returns true if containers in networks get their egress through the router, and so need no interface to the
-    /// host.
-    pub fn has_router_egress(&self) -> bool {
-        !self.plans.borrow().may_downgrade
     }
 
     /// Adds one named interface per attachment to the network namespace of a process. The process has to bring them up

@@ -7,32 +7,31 @@ use redb::{
     Database, ReadOnlyTable, ReadTransaction, ReadableDatabase, ReadableTable, Table,
     TableDefinition, TableHandle, WriteTransaction,
 };
-use serde::{Deserialize, Serialize};
 use shoal_protocol::codec::{self, CodecError};
-use shoal_protocol::{Key, Level, NodeId, Record, Stamp};
+use shoal_protocol::{Level, Record};
 
 use super::{Batch, KnownPeer, Loaded};
 
 /// The highest layout version that this release reads. A store with a higher version is refused.
 ///
-/// From 2 on, the layout version is the [`Level`] of the stored data, so the previous release can open the store until
-/// the upgrade is finished. A store of layout 1 is migrated.
+/// The layout version is the [`Level`] of the stored data, so the previous release can open the store until the upgrade
+/// is finished.
 pub(super) const VERSION: u32 = version_of(Level::CURRENT);
 
-/// The layout version of a store that every release after layout 1 can open.
-pub(super) const VERSION_MIN: u32 = version_of(Level::FIRST);
+/// The lowest layout version that this release writes. A store with a lower one is migrated.
+pub(super) const VERSION_MIN: u32 = version_of(Level::OLDEST);
 
 const fn version_of(level: Level) -> u32 {
     level.0 as u32
 }
 
 /// Encoded records by [`Key::canonical`].
-const RECORDS: TableDefinition<'static, &[u8], &[u8]> = TableDefinition::new("records");
+pub(super) const RECORDS: TableDefinition<'static, &[u8], &[u8]> = TableDefinition::new("records");
 /// Single values, keyed by the names below.
-const VALUES: TableDefinition<'static, &str, &[u8]> = TableDefinition::new("things");
+pub(super) const VALUES: TableDefinition<'static, &str, &[u8]> = TableDefinition::new("things");
 const SETTINGS: TableDefinition<'static, &str, &str> = TableDefinition::new("settings");
 
-const LAYOUT: &str = "layout";
+pub(super) const LAYOUT: &str = "layout";
 const INCARNATION: &str = "incarnation";
 const IDENTITY: &str = "identity";
 const CLUSTER: &str = "cluster";
@@ -83,43 +82,6 @@ from_redb!(
     TransactionError
 );
 
-/// A record in layout 1. Its `layer` was never anything but `Base`.
-#[derive(Serialize, Deserialize)]
-pub(super) struct RecordV1 {
-    key: Key,
-    stamp: Stamp,
-    author: NodeId,
-    schema: u16,
-    layer: LayerV1,
-    body: Option<serde_bytes::ByteBuf>,
-}
-
-#[derive(Serialize, Deserialize)]
-enum LayerV1 {
-    Base,
-}
-
-impl From<RecordV1> for Record {
-    fn from(
-        RecordV1 {
-            key,
-            stamp,
-            author,
-            schema,
-            layer: LayerV1::Base,
-            body,
-        }: RecordV1,
-    ) -> Self {
-        Self {
-            key,
-            stamp,
-            author,
-            schema,
-            body: body.map(serde_bytes::ByteBuf::into_vec),
-        }
-    }
-}
-
 /// Creates the tables of a new store.
 pub(super) fn initialise(database: &Database) -> Result<(), LayoutError> {
     let transaction = database.begin_write()?;
@@ -133,8 +95,14 @@ pub(super) fn initialise(database: &Database) -> Result<(), LayoutError> {
     Ok(transaction.commit()?)
 }
 
+/// Decodes a record of a store with the given layout version.
+pub(super) type RecordDecoder = fn(u32, &[u8]) -> Result<Record, LayoutError>;
+
 /// Reads everything, and returns it with the version of its layout.
-pub(super) fn load(database: &Database) -> Result<(Loaded, u32), LayoutError> {
+pub(super) fn load(
+    database: &Database,
+    decode_record: RecordDecoder,
+) -> Result<(Loaded, u32), LayoutError> {
     let transaction = database.begin_read()?;
     let values = transaction.open_table(VALUES)?;
 
@@ -144,7 +112,7 @@ pub(super) fn load(database: &Database) -> Result<(Loaded, u32), LayoutError> {
     }
 
     let incarnation = u64::from_le_bytes(read_array(&values, INCARNATION, "incarnation")?);
-    let records = read_records(&transaction, version)?;
+    let records = read_records(&transaction, version, decode_record)?;
     let settings = read_settings(&transaction)?;
     let peers = match read_value(&values, PEERS)? {
         Some(bytes) => decode::<Vec<KnownPeer>>("peers", &bytes)?,
@@ -185,14 +153,15 @@ fn read_array<const N: usize>(
     bytes.try_into().map_err(|_| LayoutError::Malformed(what))
 }
 
-fn read_records(transaction: &ReadTransaction, version: u32) -> Result<Vec<Record>, LayoutError> {
+fn read_records(
+    transaction: &ReadTransaction,
+    version: u32,
+    decode_record: RecordDecoder,
+) -> Result<Vec<Record>, LayoutError> {
     let mut records = Vec::new();
     for row in transaction.open_table(RECORDS)?.iter()? {
         let (_, bytes) = row?;
-        records.push(match version {
-            1 => decode::<RecordV1>("record", bytes.value())?.into(),
-            _ => decode("record", bytes.value())?,
-        });
+        records.push(decode_record(version, bytes.value())?);
     }
     Ok(records)
 }
@@ -206,26 +175,12 @@ fn read_settings(transaction: &ReadTransaction) -> Result<BTreeMap<String, Strin
     Ok(settings)
 }
 
-/// Stores the incarnation durably. `to_migrate` has the records of a layout 1 store, which are rewritten.
-pub(super) fn record_start(
-    database: &Database,
-    incarnation: u64,
-    to_migrate: Option<&[Record]>,
-) -> Result<(), LayoutError> {
+/// Stores the incarnation durably.
+pub(super) fn record_start(database: &Database, incarnation: u64) -> Result<(), LayoutError> {
     let transaction = database.begin_write()?;
-    {
-        let mut values = transaction.open_table(VALUES)?;
-        values.insert(INCARNATION, incarnation.to_le_bytes().as_slice())?;
-
-        if let Some(records) = to_migrate {
-            let mut rows = transaction.open_table(RECORDS)?;
-            rows.retain(|_, _| false)?;
-            for record in records {
-                insert(&mut rows, record)?;
-            }
-            values.insert(LAYOUT, VERSION_MIN.to_le_bytes().as_slice())?;
-        }
-    }
+    transaction
+        .open_table(VALUES)?
+        .insert(INCARNATION, incarnation.to_le_bytes().as_slice())?;
     Ok(transaction.commit()?)
 }
 
@@ -358,7 +313,10 @@ fn apply(transaction: &WriteTransaction, batch: &Batch) -> Result<(), LayoutErro
 }
 
 /// Stores a record unless a newer one exists: batches may be queued in another order than their records were merged.
-fn insert(rows: &mut Table<'_, &[u8], &[u8]>, record: &Record) -> Result<(), LayoutError> {
+pub(super) fn insert(
+    rows: &mut Table<'_, &[u8], &[u8]>,
+    record: &Record,
+) -> Result<(), LayoutError> {
     let row = record.key.canonical();
     let stored = match rows.get(row.as_slice())? {
         Some(bytes) => Some(decode::<Record>("record", bytes.value())?),
@@ -379,7 +337,7 @@ fn encode<T: serde::Serialize>(what: &'static str, value: &T) -> Result<Vec<u8>,
     codec::encode(value).map_err(|source| LayoutError::Encode { what, source })
 }
 
-fn decode<T: serde::de::DeserializeOwned>(
+pub(super) fn decode<T: serde::de::DeserializeOwned>(
     what: &'static str,
     bytes: &[u8],
 ) -> Result<T, LayoutError> {
@@ -398,7 +356,7 @@ pub(super) fn set_version(database: &Database, version: u32) {
 }
 
 #[cfg(test)]
-pub(super) fn set_row(database: &Database, key: &Key, bytes: &[u8]) {
+pub(super) fn set_row(database: &Database, key: &shoal_protocol::Key, bytes: &[u8]) {
     let transaction = database.begin_write().unwrap();
     transaction
         .open_table(RECORDS)
@@ -406,39 +364,4 @@ pub(super) fn set_row(database: &Database, key: &Key, bytes: &[u8]) {
         .insert(key.canonical().as_slice(), bytes)
         .unwrap();
     transaction.commit().unwrap();
-}
-
-/// Replaces the records in a store with the given ones, in layout 1.
-#[cfg(test)]
-pub(super) fn set_first_layout(database: &Database, records: &[Record]) {
-    let transaction = database.begin_write().unwrap();
-    let mut rows = transaction.open_table(RECORDS).unwrap();
-    rows.retain(|_, _| false).unwrap();
-
-    for Record {
-        key,
-        stamp,
-        author,
-        schema,
-        body,
-    } in records.iter().cloned()
-    {
-        let layer = LayerV1::Base;
-        let body = body.map(serde_bytes::ByteBuf::from);
-        let first = RecordV1 {
-            key,
-            stamp,
-            author,
-            schema,
-            layer,
-            body,
-        };
-        let row = [key.canonical(), vec![0]].concat();
-        rows.insert(row.as_slice(), codec::encode(&first).unwrap().as_slice())
-            .unwrap();
-    }
-
-    drop(rows);
-    transaction.commit().unwrap();
-    set_version(database, 1);
 }

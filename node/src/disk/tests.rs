@@ -412,7 +412,7 @@ async fn an_older_layout_is_rewritten() {
     let dir = tempfile::tempdir().unwrap();
     let records = filled(dir.path()).await;
     let OpenStore { database, .. } = store_in(dir.path());
-    layout::set_first_layout(&database, &records);
+    migrate::set_first_layout(&database, &records);
     drop(database);
     let before = std::fs::read(dir.path().join(STORE_FILE)).unwrap();
     let newer = record(1, 2, b"newer");
@@ -455,7 +455,7 @@ async fn no_copy_is_left_of_a_store_whose_keys_are_to_be_encrypted() {
     }];
     reopened(dir.path(), vec![storing(records.clone())]).await;
     let OpenStore { database, .. } = store_in(dir.path());
-    layout::set_first_layout(&database, &records);
+    migrate::set_first_layout(&database, &records);
     drop(database);
     assert_eq!(reopened(dir.path(), Vec::new()).await.records, records);
     assert!(!dir.path().join("store.redb.layout-1").exists());
@@ -465,7 +465,11 @@ async fn no_copy_is_left_of_a_store_whose_keys_are_to_be_encrypted() {
 fn level() -> Record {
     Record {
         key: Key::LEVEL,
-        ..record(1, 1, b"")
+        ..record(
+            1,
+            1,
+            &shoal_protocol::codec::encode(&Level::CURRENT).unwrap(),
+        )
     }
 }
 
@@ -474,39 +478,30 @@ fn level() -> Record {
 async fn the_layout_rises_with_what_is_stored() {
     let newer = Batch {
         catalog: Some(Vec::new()),
-        level: Level(3),
+        level: Level::CURRENT,
         ..Batch::default()
     };
     let left = Batch {
         forget_cluster: true,
         ..Batch::default()
     };
-    let next = Record {
-        key: Key::LEVEL,
-        ..record(1, 2, &shoal_protocol::codec::encode(&Level(4)).unwrap())
-    };
     for (name, batches, want) in [
-        ("a new store", vec![], 2),
+        ("a new store", vec![], 8),
         (
-            "records that every version knows",
+            "records that the previous release knows",
             vec![storing(vec![record(1, 1, b"a")])],
-            2,
+            8,
         ),
         (
             "the record of a finished upgrade",
             vec![storing(vec![level()]), storing(vec![record(1, 1, b"a")])],
-            3,
+            9,
         ),
-        (
-            "the record of the next one",
-            vec![storing(vec![level()]), storing(vec![next])],
-            4,
-        ),
-        ("the proposal of it", vec![newer], 3),
+        ("the proposal of it", vec![newer], 9),
         (
             "a cluster that was left",
             vec![storing(vec![level()]), left],
-            2,
+            8,
         ),
     ] {
         let dir = tempfile::tempdir().unwrap();
@@ -515,11 +510,25 @@ async fn the_layout_rises_with_what_is_stored() {
             &file_io::plain(),
             &dir.path().join(STORE_FILE),
             false,
-            layout::load,
+            migrate::load,
         )
         .unwrap()
         .1;
         assert_eq!(version, want, "{name}");
+    }
+}
+
+#[tokio::test]
+async fn a_store_of_each_later_layout_keeps_its_records_and_opens_in_the_previous_release() {
+    for version in 2..=layout::VERSION_MIN {
+        let dir = tempfile::tempdir().unwrap();
+        filled(dir.path()).await;
+        let before = reopened(dir.path(), Vec::new()).await.records;
+        layout::set_version(&store_in(dir.path()).database, version);
+
+        assert_eq!(reopened(dir.path(), Vec::new()).await.records, before);
+        let (_, raised) = migrate::load(&store_in(dir.path()).database).unwrap();
+        assert_eq!(raised, 8, "from {version}");
     }
 }
 

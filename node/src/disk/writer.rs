@@ -16,8 +16,8 @@ use tokio::sync::{mpsc, oneshot};
 use super::failure::{Failure, LastFailure};
 use super::file_io::FileWrapper;
 use super::{
-    Batch, DiskError, DiskMetrics, OpenStore, catch_panic, disk_error, io_error, layout,
-    migration_backup, open_buffered,
+    Batch, DiskError, DiskMetrics, OpenStore, catch_panic, disk_error, io_error, layout, migrate,
+    open_buffered,
 };
 use super::{rewrite, space_error};
 
@@ -255,7 +255,7 @@ impl Writer {
     /// Deletes the migration backup if one of the batches invalidates it.
     fn remove_stale_backup(&self, batches: &[&Batch]) {
         if batches.iter().any(|batch| batch.invalidates_backup()) {
-            migration_backup::remove(&self.path);
+            migrate::remove_backup(&self.path);
         }
     }
 }

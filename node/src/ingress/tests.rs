@@ -42,6 +42,19 @@ impl Tunnels for Nodes {
         Ok(Box::new(near_end))
     }
 
+    async fn open_trunk(
+        &self,
+        node: NodeId,
+    ) -> io::Result<(Box<dyn TunnelStream>, CancellationToken)> {
+        let far = self.0.lock().get(&node).cloned();
+        let Some(far) = far else {
+            return std::future::pending().await;
+        };
+        let (near_end, far_end) = tokio::io::duplex(1 << 16);
+        tokio::spawn(async move { far.serve_trunk(far_end).await });
+        Ok((Box::new(near_end), CancellationToken::new()))
+    }
+
     async fn open_datagrams(&self, node: NodeId) -> io::Result<Box<dyn TunnelStream>> {
         let far = self.0.lock().get(&node).cloned();
         let Some(far) = far else {

@@ -15,7 +15,6 @@ use shoal_control::core::bootstrap::first_records;
 use shoal_control::core::{Boot, Control, Event, LostChanges};
 use shoal_control::faults::Faults;
 use shoal_control::lease;
-use shoal_control::network::overlay::plan;
 use shoal_control::task::DriverReport;
 use shoal_identity::{IdentityError, Membership, NodeKey, PeerSecret, found_cluster};
 use shoal_network::overlay::{Overlay, PathSettings};
@@ -181,7 +180,7 @@ impl Daemon {
         let cluster = start.membership.cluster()?;
         self.record_membership(&start, is_new).await?;
 
-        let (driver, overlay) = self.open_driver(node, cluster, &start.records).await?;
+        let (driver, overlay) = self.open_driver(node, cluster).await?;
         let status = self
             .node_status(driver.as_ref(), reported_status(&start.records, node))
             .await?;
@@ -322,13 +321,11 @@ impl Daemon {
         self.member = Some(member);
     }
 
-    /// Opens the container driver and the overlay, which starts from this node's stored records. Stores the choice that
-    /// `auto` made.
+    /// Opens the container driver and the overlay. Stores the choice that `auto` made.
     pub(super) async fn open_driver(
         &mut self,
         node: NodeId,
         cluster: ClusterId,
-        records: &[Record],
     ) -> anyhow::Result<(Arc<dyn driver::Driver>, Overlay)> {
         let overlay = Overlay::start(
             node,
@@ -341,7 +338,6 @@ impl Daemon {
             wireguard_port: self.config.wireguard_port,
             is_ipv6,
         });
-        overlay.set_initial_plan(plan::initial(records));
 
         let hostname = self.hostname();
         let opened = driver_choice::open(

@@ -212,25 +212,18 @@ impl MemberMetrics {
     }
 
     fn register_state(&self, registry: &mut Registry) {
-        // Versions before 0.2 used the names with "document". Released metrics are never removed.
-        for name in ["shoal_state_records", "shoal_document_records"] {
-            registry.register(
-                name,
-                "Records in the replicated state of this node",
-                self.records.clone(),
-            );
-        }
+        let help = "Records in the replicated state of this node";
+        registry.register("shoal_state_records", help, self.records.clone());
 
         let help = "Comparisons of replicated state digests with other nodes, by outcome";
         registry.register("shoal_digests_compared", help, self.digests.clone());
         let help = "Longest time for which the replicated state of a connected node has differed from that of this \
                     node";
-        for name in [
+        registry.register(
             "shoal_state_disagreement_seconds",
-            "shoal_document_disagreement_seconds",
-        ] {
-            registry.register(name, help, self.disagreement.clone());
-        }
+            help,
+            self.disagreement.clone(),
+        );
 
         registry.register(
             "shoal_repairs",

@@ -159,9 +159,9 @@ impl Tunnels for TransportTunnels {
     async fn open_trunk(
         &self,
         node: NodeId,
-    ) -> io::Result<Option<(Box<dyn TunnelStream>, CancellationToken)>> {
-        let opened = self.0.open_trunk(node).await?;
-        Ok(opened.map(|(stream, replaced)| (Box::new(stream) as _, replaced)))
+    ) -> io::Result<(Box<dyn TunnelStream>, CancellationToken)> {
+        let (stream, replaced) = self.0.open_trunk(node).await?;
+        Ok((Box::new(stream), replaced))
     }
 
     async fn open_datagrams(&self, node: NodeId) -> io::Result<Box<dyn TunnelStream>> {

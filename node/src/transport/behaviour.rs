@@ -62,6 +62,11 @@ impl Streams {
         }
     }
 
+    /// Replaces the protocols that later connections accept.
+    pub(super) fn set_accepted(&mut self, accepted: Vec<StreamProtocol>) {
+        self.accepted = accepted;
+    }
+
     /// Opens a stream on a connection, with the first of these protocols that the peer supports. If the connection ends
     /// first, the sender of the reply is dropped.
     ///

@@ -518,6 +518,10 @@ impl EventLoop {
         let admission = self.shared.admission();
         let now = (self.shared.clock)();
         let lowest = admission.level();
+        self.swarm
+            .behaviour_mut()
+            .streams
+            .set_accepted(super::swarm::accepted_protocols(lowest));
 
         let mut rejected = Vec::new();
         for (id, connection) in &self.connections {

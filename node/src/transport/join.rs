@@ -71,6 +71,11 @@ pub enum JoinError {
     /// The responding node failed to prove that it is a member of the token's cluster. The secret was not sent.
     #[error("the node at {address} is not trusted: {reason}")]
     Untrusted { address: SocketAddr, reason: String },
+    /// The responding node supports no level of this version. The secret was not sent.
+    #[error(
+        "the node at {address} runs a version that this one cannot talk to; install the cluster's version on this machine"
+    )]
+    Incompatible { address: SocketAddr },
     /// The cluster refused the node.
     #[error("{reason}")]
     Refused {
@@ -219,10 +224,14 @@ impl TransportHandle {
     ) -> Result<JoinOutcome, JoinError> {
         let public_key =
             public_key(&peer).ok_or_else(|| untrusted(address, "its key is not Ed25519"))?;
-        let protocols = protocols::names(&protocols::JOIN).collect();
-        let stream = with_timeout(HELLO_TIMEOUT, self.open_on(peer, connection, protocols))
-            .await
-            .map_err(|source| JoinError::Unreachable { address, source })?;
+        let protocols = protocols::names(&protocols::JOIN, Level::OLDEST).collect();
+        let (stream, protocol) =
+            with_timeout(HELLO_TIMEOUT, self.open_on(peer, connection, protocols))
+                .await
+                .map_err(|source| JoinError::Unreachable { address, source })?;
+        if protocols::level_of(&protocol, &protocols::JOIN) < Some(Level::OLDEST) {
+            return Err(JoinError::Incompatible { address });
+        }
         let mut stream = PeerStream::new(stream);
 
         let response = exchange(&mut stream, address, &JoinStep::Root, HELLO_TIMEOUT).await?;
@@ -299,6 +308,7 @@ impl JoinError {
             | Self::Unresolvable { .. }
             | Self::Unreachable { .. }
             | Self::WrongCluster { .. }
+            | Self::Incompatible { .. }
             | Self::Untrusted { .. } => false,
         }
     }

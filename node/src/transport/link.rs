@@ -626,12 +626,11 @@ mod tests {
 
     #[test]
     fn a_kind_of_message_that_was_added_later_is_skipped() {
-        let ping = PeerMessage::Ping {
+        let known = PeerMessage::Ping {
             digest: 5,
             clock: WallTime(0),
-        }
-        .encode(Level::FIRST)
-        .unwrap();
+        };
+        let ping = codec::encode(&known).unwrap();
         let later = [codec::VERSION, 99, 1, 2, 3];
         let grown = [ping.as_slice(), &[0, 1, 2]].concat();
         let mut buffer = BytesMut::new();
@@ -640,10 +639,6 @@ mod tests {
             buffer.extend_from_slice(frame);
         }
         assert_eq!(take_message(&mut buffer), Ok(Some(Received::Unknown(99))));
-        let known = PeerMessage::Ping {
-            digest: 5,
-            clock: WallTime(0),
-        };
         assert_eq!(
             take_message(&mut buffer),
             Ok(Some(Received::Known(known.into())))

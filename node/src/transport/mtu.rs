@@ -11,7 +11,7 @@ use libp2p::PeerId;
 use libp2p::swarm::ConnectionId;
 use shoal_control::membership::dialer::HANDSHAKE_TIMEOUT;
 use shoal_control::membership::links::MtuOutcome;
-use shoal_protocol::{Level, NodeId};
+use shoal_protocol::NodeId;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
@@ -67,9 +67,6 @@ impl TransportHandle {
 
     async fn find_black_hole(&self, node: NodeId) -> Option<MtuOutcome> {
         let link = self.shared.link(node)?;
-        if link.level < Level::RELAYS {
-            return None;
-        }
         let address = link.observed_address()?;
 
         let mtu = self.shared.socket_of(&link)?.mtu;
@@ -117,7 +114,7 @@ impl TransportHandle {
         let key = public_key(&peer).filter(|key| NodeId::from_public_key(key) == node)?;
 
         let started = Instant::now();
-        let stream = self.open_on(peer, connection, vec![HELLO]).await.ok()?;
+        let (stream, _) = self.open_on(peer, connection, vec![HELLO]).await.ok()?;
         let mut stream = PeerStream::new(stream);
         let Outcome::Admitted(_) =
             handshake::initiate(&self.shared, &key, Purpose::Probe, &mut stream).await

@@ -133,7 +133,7 @@ impl TransportHandle {
     ) -> io::Result<Seed> {
         let own = self.shared.public_key;
         let theirs = public_key(&peer).ok_or_else(|| wire::invalid("its key is not Ed25519"))?;
-        let stream = self
+        let (stream, _) = self
             .open_on(peer, connection, vec![protocols::PEER])
             .await?;
         let mut stream = PeerStream::new(stream);

@@ -38,7 +38,7 @@ pub enum SecretKind {
 /// A manager did not hand out a secret.
 #[derive(Debug, thiserror::Error)]
 pub enum SecretError {
-    /// The manager cannot be reached, or its version does not hand out secrets.
+    /// The manager cannot be reached.
     #[error("failed to request the secret from a manager")]
     Unreachable(#[from] io::Error),
     /// The manager withheld the secret.

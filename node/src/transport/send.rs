@@ -1,10 +1,8 @@
 //! Encodes messages and queues them on links.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 use shoal_protocol::peer::message::PeerMessage;
-use shoal_protocol::{Level, NodeId};
+use shoal_protocol::{Level, NodeId, codec};
 
 use super::link::Link;
 use super::{Priority, TransportHandle, bypass};
@@ -38,9 +36,11 @@ impl TransportHandle {
         link.is_some_and(|link| self.send_on(&link, message, priority))
     }
 
-    /// Queues a message for several nodes, like [`TransportHandle::send`]. It is encoded once for each level.
+    /// Queues a message for several nodes, like [`TransportHandle::send`]. It is encoded only once.
     pub fn send_all(&self, to: &[NodeId], message: &PeerMessage) {
-        let mut frames = BTreeMap::new();
+        let Some(frame) = encode(message) else {
+            return;
+        };
         let needed = message.level();
         for node in to {
             let Some(link) = self.shared.link(*node) else {
@@ -50,13 +50,8 @@ impl TransportHandle {
                 continue;
             }
 
-            if let Some(frame) = frames
-                .entry(link.level)
-                .or_insert_with(|| encode(message, link.level))
-            {
-                link.send(frame.clone(), Priority::High);
-                self.copy_to_bypass(&link, message);
-            }
+            link.send(frame.clone(), Priority::High);
+            self.copy_to_bypass(&link, message);
         }
     }
 
@@ -69,7 +64,7 @@ impl TransportHandle {
         }
 
         self.copy_to_bypass(link, message);
-        encode(message, link.level).is_some_and(|frame| link.send(frame, priority))
+        encode(message).is_some_and(|frame| link.send(frame, priority))
     }
 
     /// Copies a lease renewal to the bypass if the link is busy. The end that dialled the link also dials the bypass.
@@ -77,9 +72,6 @@ impl TransportHandle {
         let Some(renewal) = bypass::renewal(message) else {
             return;
         };
-        if link.level < Level::RELAYS {
-            return;
-        }
 
         if link.peer.dialled && link.bypass.take_dial() {
             self.shared.change(|changes| {
@@ -99,8 +91,8 @@ impl TransportHandle {
 }
 
 /// Encodes a message. One that is too large for a frame is a bug in this node: it is logged and not sent.
-fn encode(message: &PeerMessage, level: Level) -> Option<Bytes> {
-    match message.encode(level) {
+fn encode(message: &PeerMessage) -> Option<Bytes> {
+    match codec::encode(message) {
         Ok(frame) => Some(frame.into()),
         Err(error) => {
             tracing::error!(%error, "failed to encode a message for other nodes");

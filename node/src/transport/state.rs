@@ -113,7 +113,7 @@ impl Admission {
 
     /// Returns the lowest level that a linked node has to support.
     pub(super) fn level(&self) -> Level {
-        self.replicated.level.max(Level::FIRST)
+        self.replicated.level
     }
 
     /// Returns this node's membership and its trust in others; `None` outside of a cluster.

@@ -72,7 +72,7 @@ impl PeerStream {
     }
 
     /// Returns a token that is cancelled once the stream was read to EOF and the peer has dropped it. EOF alone could
-    /// also be a half-close. Peers before version 0.3 never trigger it.
+    /// also be a half-close.
     pub fn gone(&self) -> CancellationToken {
         self.gone.clone()
     }

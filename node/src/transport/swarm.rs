@@ -16,6 +16,7 @@ use libp2p::tcp::tokio::TcpStream;
 use libp2p::{connection_limits, noise, tcp, yamux};
 use shoal_control::membership::dialer::{DIAL_TIMEOUT, HANDSHAKE_TIMEOUT};
 use shoal_identity::NodeKey;
+use shoal_protocol::Level;
 use tokio::io::Interest;
 use tokio::time::timeout;
 
@@ -25,8 +26,7 @@ use super::behaviour::Streams;
 use super::circuits::Circuits;
 use super::handshake_limits::HandshakeLimits;
 use super::protocols::{
-    API, CONTROL, DATAGRAMS, FRAMED, HELLO, JOIN, LEASES, PACKETS, PEER, RELAY_HOP, RELAY_STOP,
-    RENEW, SECRET, TRUNK, TUNNEL, names,
+    CONTROL, FRAMED, HELLO, JOIN, LEASES, PEER, RELAY_HOP, RELAY_STOP, RENEW, SECRET, TRUNK, names,
 };
 use super::socket::Sockets;
 
@@ -94,7 +94,7 @@ pub(super) fn build_swarm(
     let behaviour = Behaviour {
         limits: connection_limits::Behaviour::new(limits),
         handshakes: HandshakeLimits::default(),
-        streams: Streams::new(accepted_protocols()),
+        streams: Streams::new(accepted_protocols(Level::OLDEST)),
     };
 
     // The opener of each protocol writes first, so the protocol's name can be sent together with its first bytes.
@@ -109,15 +109,14 @@ pub(super) fn build_swarm(
     ))
 }
 
-/// Returns the protocols of the streams that peers may open.
-fn accepted_protocols() -> Vec<StreamProtocol> {
+/// Returns the protocols of the streams that peers may open, if a link needs the `lowest` level.
+pub(super) fn accepted_protocols(lowest: Level) -> Vec<StreamProtocol> {
     let mut protocols = vec![
-        HELLO, LEASES, TUNNEL, TRUNK, DATAGRAMS, PACKETS, API, RENEW, SECRET, RELAY_HOP, RELAY_STOP,
+        HELLO, LEASES, TRUNK, RENEW, SECRET, RELAY_HOP, RELAY_STOP, PEER,
     ];
-    protocols.extend(FRAMED.map(|(_, framed)| framed));
-    protocols.push(PEER);
-    protocols.extend(names(&JOIN));
-    protocols.extend(names(&CONTROL));
+    protocols.extend(FRAMED);
+    protocols.extend(names(&JOIN, lowest));
+    protocols.extend(names(&CONTROL, lowest));
     protocols
 }
 

@@ -20,8 +20,6 @@ const NOWHERE: &str = "node.id==none";
 pub struct Deployed<'a> {
     /// The identifier and the spec of each, by its name.
     pub services: BTreeMap<&'a str, (&'a str, &'a ServiceSpec)>,
-    /// True if nodes know the label that keeps a service apart from those that it has replaced.
-    pub has_exclusion: bool,
 }
 
 /// The data that a step starts writing to.
@@ -117,7 +115,7 @@ impl Deployed<'_> {
     /// Labels the service of a step, so that it never writes while `former` does.
     pub fn exclude(&self, step: &mut Step, former: &ServiceSpec) {
         let mut names = replaced(&step.spec.labels);
-        if self.has_exclusion && names.insert(former.name.clone()) {
+        if names.insert(former.name.clone()) {
             step.spec.set_replaced(names);
             // The service's previous spec lacks the new label.
             give_up_previous_spec(step);

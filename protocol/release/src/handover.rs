@@ -134,8 +134,7 @@ impl Handovers {
     /// handover to carry out.
     fn group<'a>(&self, plan: &'a Plan, position: usize) -> Vec<&'a Step> {
         let first = &plan.steps[position];
-        if !plan.has_holds || first.handover.is_empty() || self.deferred.contains(&first.spec.name)
-        {
+        if first.handover.is_empty() || self.deferred.contains(&first.spec.name) {
             return Vec::new();
         }
 

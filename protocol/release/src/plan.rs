@@ -28,10 +28,6 @@ pub struct Plan {
     pub purpose: Purpose,
     /// True if updates skip their checks and their watch.
     pub skips_checks: bool,
-    /// True if the cluster can hold services. Otherwise the driver performs a handover as part of its step's write.
-    pub has_holds: bool,
-    /// See [`crate::conflicts::Deployed::has_exclusion`].
-    pub has_exclusion: bool,
     /// True if the release ends with its last write.
     pub is_detached: bool,
     /// The user's limit for all services to converge.
@@ -40,6 +36,19 @@ pub struct Plan {
     pub outage_max: Option<Duration>,
     /// In an undo, the previous specs that have got a new password. A later undo or rollback has to return to these.
     pub rebased: BTreeMap<String, ServiceSpec>,
+    /// Written only.
+    #[serde(flatten, skip_deserializing)]
+    pub previous_release: PreviousReleaseFields,
+}
+
+/// The fields without which version 0.7 cannot read a plan. They are true in each cluster that it shares with this version.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct PreviousReleaseFields;
+
+impl Serialize for PreviousReleaseFields {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_map([("has_holds", true), ("has_exclusion", true)])
+    }
 }
 
 /// The kind of a release.

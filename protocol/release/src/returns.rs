@@ -13,7 +13,6 @@ use crate::plan::{Change, Dependency, Need, Removal, Step};
 pub(crate) fn plan(
     returning: &[(String, Option<ServiceSpec>)],
     services: &[ServiceState],
-    has_exclusion: bool,
 ) -> (Vec<Step>, Vec<Removal>) {
     let mut steps = Vec::new();
     let mut pruned = Vec::new();
@@ -35,7 +34,6 @@ pub(crate) fn plan(
         services: services
             .map(|service| (&*service.spec.name, (&*service.id, &service.spec)))
             .collect(),
-        has_exclusion,
     };
     deployed.find_handovers(&mut steps, &mut pruned);
     (steps, pruned)

@@ -239,7 +239,7 @@ fn variable<'a>(spec: &'a ServiceSpec, name: &str) -> Option<&'a str> {
 impl Undo {
     /// Returns the plan that carries out this undo of the `failed` plan. `services` are those of the stack now.
     pub fn plan(&self, failed: &Plan, services: &[ServiceState]) -> Plan {
-        let (steps, pruned) = returns::plan(&self.returning, services, failed.has_exclusion);
+        let (steps, pruned) = returns::plan(&self.returning, services);
         Plan {
             steps,
             pruned,
@@ -251,8 +251,8 @@ impl Undo {
             sent_files: failed.sent_files.clone(),
             pulls: Vec::new(),
             purpose: Purpose::Undo,
-            // The previous version has passed its checks before. Clusters that have holds can skip them.
-            skips_checks: failed.has_holds,
+            // The previous version has passed its checks before.
+            skips_checks: true,
             rebased: self.rebased.clone(),
             ..*failed
         }

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct Upgrade {
-    /// The oldest version that can work in the cluster, such as `0.1`. All nodes write only what it can read.
+    /// The oldest version that can work in the cluster, such as `0.7`. All nodes write only what it can read.
     pub level: String,
     /// The version that the cluster moves to when the upgrade is finished; empty if no upgrade is pending.
     pub next: String,

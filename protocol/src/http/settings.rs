@@ -20,7 +20,7 @@ pub struct HttpSettings {
     pub proxy_protocol: bool,
     /// True if ingress nodes log each request.
     pub access_log: bool,
-    /// True if not even trusted proxies may set `X-Forwarded-Host` and `-Prefix`. Needs [`crate::Level::RELEASES`].
+    /// True if not even trusted proxies may set `X-Forwarded-Host` and `-Prefix`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub ignore_forwarded_host: bool,
 }

@@ -3,8 +3,7 @@
 //! A new label is a row of [`ALL`]. If code reads it through its row, the row also gets a constant.
 
 use super::ValueType::{Choice, Duration, DurationBetween, Internal, RateFrom, Text};
-use super::{Feature, Label, Place, ValueType};
-use crate::level::Level;
+use super::{Label, Place, ValueType};
 
 /// See [`crate::spec::node_loss`].
 pub const ON_NODE_LOSS: Label = service(
@@ -34,11 +33,7 @@ pub const VOLUMES: Label = service(
     "shoal.volumes",
     Choice(&["shared", "per-replica"]),
     "whether its replicas [share their volumes](services.md#mount-files)",
-)
-.needing(Feature {
-    only_for: Some("shared"),
-    ..feature("a volume that replicas share", Level::DATA_RULES)
-});
+);
 
 /// See [`crate::spec::image_volumes`].
 pub const IMAGE_VOLUMES: Label = service(
@@ -59,11 +54,7 @@ pub const DATA_OF: Label = internal(
     "shoal.stack.data-of",
     Place::Service,
     "the service after which its anonymous volumes and those of its image are named",
-)
-.needing(feature(
-    "inheriting the volumes of another service",
-    Level::MOUNTED_DATA,
-));
+);
 
 /// See [`crate::spec::discovery`].
 pub const DISCOVERY: Label = service(
@@ -76,12 +67,8 @@ pub const DISCOVERY: Label = service(
 pub const UPDATE: Label = service(
     "shoal.update",
     Choice(&["auto", "guarded", "swarm"]),
-    "how [a release](deployments.md#change-the-rules) updates it; `auto` needs 0.6",
-)
-.needing(Feature {
-    only_for: Some("guarded"),
-    ..feature("a guarded update", Level::GUARDED_UPDATES)
-});
+    "how [a release](deployments.md#change-the-rules) updates it",
+);
 
 /// See [`crate::spec::guard`]. A node needs a minute to report that a task does not listen.
 pub const UPDATE_START_TIMEOUT: Label = service(
@@ -201,24 +188,21 @@ pub const STANDBY: Label = service(
     DurationBetween("1s", "168h"),
     "interval between replication cycles of a [standby copy](standby.md) of its volumes",
 )
-.with_flag("--standby")
-.needing(STANDBYS);
+.with_flag("--standby");
 
 /// See [`crate::spec::standby`].
 pub const STANDBY_MAX_PAUSE: Label = service(
     "shoal.standby.max-pause",
     DurationBetween("1ms", "1m"),
     "longest time for which a replication cycle freezes the writers; 1s by default",
-)
-.needing(STANDBYS);
+);
 
 /// See [`crate::spec::standby`]. At a lower rate the standby would time out between two frames.
 pub const STANDBY_MAX_RATE: Label = service(
     "shoal.standby.max-rate",
     RateFrom("64k"),
     "bandwidth limit of a replication cycle, after compression; 32m by default",
-)
-.needing(STANDBYS);
+);
 
 /// See [`crate::spec::schedule`].
 pub const SCHEDULE: Label = service(
@@ -226,8 +210,7 @@ pub const SCHEDULE: Label = service(
     Text("a cron expression"),
     "the [times](schedules.md) at which a job runs",
 )
-.with_flag("--schedule")
-.needing(SCHEDULES);
+.with_flag("--schedule");
 
 /// See [`crate::spec::schedule`].
 pub const SCHEDULE_ZONE: Label = service(
@@ -235,8 +218,7 @@ pub const SCHEDULE_ZONE: Label = service(
     Text("an IANA time zone"),
     "the time zone of the schedule; UTC by default",
 )
-.with_flag("--schedule-zone")
-.needing(SCHEDULES);
+.with_flag("--schedule-zone");
 
 /// See [`crate::spec::schedule`].
 pub const SCHEDULE_TIMEOUT: Label = service(
@@ -244,8 +226,7 @@ pub const SCHEDULE_TIMEOUT: Label = service(
     Duration,
     "time after which a run is stopped and counts as failed; 12h by default, 0s for no limit",
 )
-.with_flag("--schedule-timeout")
-.needing(SCHEDULES);
+.with_flag("--schedule-timeout");
 
 /// See [`crate::spec::schedule`].
 pub const SCHEDULE_DEADLINE: Label = service(
@@ -253,8 +234,7 @@ pub const SCHEDULE_DEADLINE: Label = service(
     Duration,
     "how late a run may start; 6h by default, 0s for no limit",
 )
-.with_flag("--schedule-deadline")
-.needing(SCHEDULES);
+.with_flag("--schedule-deadline");
 
 /// See [`crate::spec::schedule`].
 pub const ON: Label = service(
@@ -262,24 +242,14 @@ pub const ON: Label = service(
     Choice(&["front-doors", "dns-challenge"]),
     "runs a job whenever [the healthy ingress nodes change](https.md#keep-dns-up-to-date), or \
      [a certificate needs a DNS record](https.md#wildcards-and-internal-names)",
-)
-.needing(feature(
-    "a job that follows the ingress nodes",
-    Level::INGRESS_NODES,
-));
+);
 
 /// See [`crate::spec::rebalance`].
 pub const REBALANCE: Label = service(
     "shoal.rebalance",
     Choice(&["auto", "off"]),
     "whether its replicas are [rebalanced](operations.md#rebalance-replicas) automatically",
-)
-.needing(feature("rebalancing", Level::REBALANCING));
-
-const STANDBYS: Feature = feature("a standby copy", Level::STANDBY);
-const SCHEDULES: Feature = feature("a schedule", Level::SCHEDULES);
-const ROUTES: Feature = feature("an HTTP route", Level::HTTP_ROUTES);
-const PRIVATE_ROUTES: Feature = feature("a private route", Level::PRIVATE_ROUTES);
+);
 
 /// The label of a stack's lock.
 pub const LOCKED_BY: Label = internal(
@@ -312,77 +282,62 @@ pub const ALL: &[Label] = &[
         "shoal.http.PORT",
         Text("comma-separated host names"),
         "the [routes](https.md#routes) to that port of its containers",
-    )
-    .needing(ROUTES),
+    ),
     service(
         "shoal.http.PORT.tls",
         Text("auto, dns, wildcard, internal, secret:NAME or off"),
         "the source of their certificates; auto by default",
-    )
-    .needing(ROUTES),
+    ),
     service(
         "shoal.http.PORT.protocol",
         Choice(&["http", "h2c", "https"]),
         "the protocol that the containers use; http by default",
-    )
-    .needing(Feature {
-        only_for: Some("https"),
-        ..feature("HTTPS to a container", Level::INGRESS_NODES)
-    }),
+    ),
     service(
         "shoal.http.PORT.timeout",
         Duration,
         "time to wait for a response to start, after which the client gets 504; 60s by default",
-    )
-    .needing(ROUTES),
+    ),
     service(
         "shoal.http.PORT.hsts",
         Duration,
         "`max-age` of `Strict-Transport-Security`, such as 8760h; no header by default",
-    )
-    .needing(ROUTES),
+    ),
     service(
         "shoal.http.PORT.sticky",
         Choice(&["cookie", "off"]),
         "whether a cookie pins each browser to one task; off by default",
-    )
-    .needing(feature("affinity", Level::INGRESS_NODES)),
+    ),
     service(
         "shoal.http.PORT.canonical",
         Text("a host name"),
         "the host name to which the others redirect with 308",
-    )
-    .needing(feature("a canonical name", Level::INGRESS_NODES)),
+    ),
     service(
         "shoal.http.PORT.strip-prefix",
         Choice(&["true", "false"]),
         "whether tasks get the path without the route's prefix; false by default",
-    )
-    .needing(feature("stripping a prefix", Level::INGRESS_NODES)),
+    ),
     service(
         "shoal.http.PORT.check",
         Text("a path"),
         "the path by which [a release](deployments.md) is judged, as its tasks see it; the route's root by default",
-    )
-    .needing(feature("a check path", Level::RELEASES)),
+    ),
     service(
         "shoal.http.PORT.allow",
         Text("comma-separated addresses and networks"),
         "the only clients that [may visit](https.md#private-routes) these routes",
-    )
-    .needing(PRIVATE_ROUTES),
+    ),
     service(
         "shoal.http.PORT.users",
         Text("the name of a secret"),
         "the users who [may visit](https.md#private-routes) these routes, as `htpasswd -B` writes them",
-    )
-    .needing(PRIVATE_ROUTES),
+    ),
     service(
         "shoal.http.PORT.error-page",
         Text("the name of a config"),
         "the [page](https.md#error-page-and-maintenance) that visitors get when no task responds",
-    )
-    .needing(feature("an error page", Level::PRIVATE_ROUTES)),
+    ),
     service(
         "shoal.publish.PORT",
         Text("an IP address"),
@@ -495,7 +450,6 @@ const fn row(name: &'static str, place: Place, value: ValueType, meaning: &'stat
         name,
         place,
         value,
-        feature: None,
         flag: None,
         meaning,
     }
@@ -509,22 +463,9 @@ const fn internal(name: &'static str, place: Place, meaning: &'static str) -> La
     row(name, place, Internal, meaning)
 }
 
-const fn feature(name: &'static str, level: Level) -> Feature {
-    Feature {
-        name,
-        level,
-        only_for: None,
-    }
-}
-
 impl Label {
     const fn with_flag(mut self, flag: &'static str) -> Self {
         self.flag = Some(flag);
-        self
-    }
-
-    const fn needing(mut self, feature: Feature) -> Self {
-        self.feature = Some(feature);
         self
     }
 }

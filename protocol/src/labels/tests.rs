@@ -85,28 +85,6 @@ fn a_label_without_effect_is_refused_with_the_remedy() {
 }
 
 #[test]
-fn only_a_new_value_asks_for_a_level() {
-    let before = spec(json!({"shoal.standby": "1m"}), json!({}));
-    for (labels, want) in [
-        (json!({"shoal.standby": "1m", "shoal.patience": "1m"}), ""),
-        (json!({"shoal.standby": "2m"}), "a standby copy"),
-        (json!({"shoal.volumes": "per-replica"}), ""),
-        (
-            json!({"shoal.volumes": "shared"}),
-            "a volume that replicas share",
-        ),
-        (
-            json!({"shoal.http.80": "a.example", "shoal.http.80.tls": "off"}),
-            "an HTTP route",
-        ),
-    ] {
-        let features = new_features(&spec(labels, json!({})), Some(&before));
-        let names: Vec<&str> = features.iter().map(|feature| feature.name).collect();
-        assert_eq!(names.join(", "), want);
-    }
-}
-
-#[test]
 fn advice_for_a_service_of_a_stack_names_the_label() {
     let advice = |labels| table::STANDBY.advice("1m", &spec(labels, json!({})));
     assert_eq!(advice(json!({})), "'shoal service update --standby 1m'");

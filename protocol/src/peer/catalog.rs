@@ -54,7 +54,7 @@ impl Proposal {
             .iter()
             .map(Record::level)
             .max()
-            .unwrap_or(Level::FIRST)
+            .unwrap_or(Level::OLDEST)
     }
 }
 

@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use crate::codec::{self, CodecError};
 use crate::id::NodeId;
 use crate::level::Level;
 use crate::peer::catalog::{Ballot, HistoryReport, Position, Proposal, RequestNumber};
@@ -189,82 +188,47 @@ pub enum Absence {
 }
 
 impl PeerMessage {
-    /// Encodes the message for a node of this level. [`PeerMessage::level`] reports whether that node can read the
-    /// message at all.
-    pub fn encode(&self, level: Level) -> Result<Vec<u8>, CodecError> {
-        match self {
-            // Version 0.1 refuses fields that it does not know.
-            Self::Ping { digest, .. } if level < Level(3) => codec::encode_truncated(
-                1,
-                &Self::Ping {
-                    digest: *digest,
-                    clock: WallTime(0),
-                },
-            ),
-            _ => codec::encode(self),
-        }
-    }
-
     /// Returns the lowest level at which a version can read the message.
     pub fn level(&self) -> Level {
         match self {
             Self::Delta(records)
             | Self::Decided { records, .. }
-            | Self::Sync(SyncMessage::Records(records)) => level_of_records(records),
-            Self::Sync(SyncMessage::Exchange { records, wanted }) => {
-                level_of_records(records).max(level_of_keys(wanted.iter()))
-            }
-            Self::Sync(SyncMessage::Summary { records, .. }) => {
-                level_of_keys(records.iter().map(|record| &record.key))
+            | Self::Sync(SyncMessage::Records(records) | SyncMessage::Exchange { records, .. }) => {
+                level_of_records(records)
             }
             Self::Append(Append { proposal, .. }) => proposal.level(),
             Self::Reported { report, .. } => report
                 .pending
                 .as_ref()
-                .map_or(Level::FIRST, Proposal::level),
-            Self::Tombstones { asked: keys } | Self::TombstonesHeld { held: keys } => {
-                level_of_keys(keys.iter().map(|(key, _)| key))
-            }
-            Self::Write {
-                write: Write::UpdateVolumes { .. },
-                ..
-            } => Level::REMEMBERED_DATA,
-            Self::Write {
-                write: Write::UpdateStandbyVolumes { .. },
-                ..
-            } => Level::STANDBY,
-            Self::Write {
-                write: Write::RaiseLevel { .. },
-                ..
-            }
-            | Self::Silent { .. } => Level(3),
-            Self::Follow { .. } | Self::Absent { .. } | Self::Inherited { .. } => Level::STAR,
-            Self::LinkReport(_) => Level::RELAYS,
-            Self::Fence(_) => Level::CHECKED_STANDBY,
+                .map_or(Level::OLDEST, Proposal::level),
             Self::Write { .. }
             | Self::WriteReply { .. }
             | Self::Ping { .. }
             | Self::Pong { .. }
             | Self::Gossip(_)
             | Self::Lease(_)
-            | Self::Sync(SyncMessage::Digest(_))
+            | Self::Sync(SyncMessage::Digest(_) | SyncMessage::Summary { .. })
             | Self::Appended(_)
             | Self::Probe { .. }
             | Self::Probed { .. }
             | Self::Departure { .. }
             | Self::Removed
-            | Self::ReportRequest { .. } => Level::FIRST,
+            | Self::ReportRequest { .. }
+            | Self::Tombstones { .. }
+            | Self::TombstonesHeld { .. }
+            | Self::Silent { .. }
+            | Self::Follow { .. }
+            | Self::Absent { .. }
+            | Self::Inherited { .. }
+            | Self::LinkReport(_)
+            | Self::Fence(_) => Level::OLDEST,
         }
     }
 }
 
 fn level_of_records(records: &[Record]) -> Level {
     let levels = records.iter().map(Record::level);
-    levels.max().unwrap_or(Level::FIRST)
-}
-
-fn level_of_keys<'a>(keys: impl Iterator<Item = &'a Key>) -> Level {
-    keys.map(Key::level).max().unwrap_or(Level::FIRST)
+    levels.max().unwrap_or(Level::OLDEST)
 }
 
 /// A proposed write that a voter is asked to store.
@@ -338,29 +302,4 @@ pub struct Summary {
     pub stamp: Stamp,
     /// Hash of the whole record, truncated to 64 bits.
     pub hash: u64,
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_older_peer_gets_a_ping_without_the_clock() {
-        let ping = PeerMessage::Ping {
-            digest: 5,
-            clock: WallTime(7),
-        };
-        assert_eq!(ping.encode(Level::FIRST).unwrap(), [codec::VERSION, 0, 5]);
-        assert_eq!(
-            codec::decode(&[codec::VERSION, 0, 5]),
-            Ok(PeerMessage::Ping {
-                digest: 5,
-                clock: WallTime(0)
-            })
-        );
-        assert_eq!(
-            codec::decode(&ping.encode(Level::CURRENT).unwrap()),
-            Ok(ping)
-        );
-    }
 }

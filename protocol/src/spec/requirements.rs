@@ -43,25 +43,6 @@ impl LogDriver {
 }
 
 impl ContainerSpec {
-    /// Names the first setting that requires [`crate::Level::EXTENDED_SETTINGS`].
-    pub fn extended_setting(&self) -> Option<&'static str> {
-        let has_tmpfs_options = self
-            .mounts
-            .iter()
-            .filter_map(|mount| mount.tmpfs_options.as_ref())
-            .any(|tmpfs| !tmpfs.options.is_empty());
-
-        if self.privileged {
-            Some("a privileged service")
-        } else if !self.devices.is_empty() {
-            Some("a service with devices")
-        } else if has_tmpfs_options {
-            Some("a tmpfs option other than size and mode")
-        } else {
-            None
-        }
-    }
-
     /// Names the first setting that requires [`crate::Level::HOST_NAMESPACES`].
     pub fn host_namespace(&self) -> Option<&'static str> {
         if self.pid_mode.is_host() {
@@ -115,44 +96,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn settings_that_require_a_level_or_an_engine_are_named() {
-        for (json, is_extended, engine_only) in [
-            (r#"{"Privileged":false,"Devices":[]}"#, false, None),
-            (r#"{"Privileged":true}"#, true, None),
-            (r#"{"Devices":[{"PathOnHost":"/dev/dri"}]}"#, true, None),
+    fn settings_that_require_an_engine_are_named() {
+        for (json, engine_only) in [
+            (r#"{"Privileged":false,"Devices":[]}"#, None),
+            (r#"{"Privileged":true}"#, None),
+            (r#"{"Devices":[{"PathOnHost":"/dev/dri"}]}"#, None),
             (
                 r#"{"Devices":[{"PathOnHost":"/device"}]}"#,
-                true,
                 Some("a device outside of /dev (at /device)"),
             ),
             (
                 r#"{"Mounts":[{"Type":"tmpfs","Target":"/dev/shm","TmpfsOptions":{"Mode":1}}]}"#,
-                false,
                 None,
             ),
             (
                 r#"{"Mounts":[{"Type":"tmpfs","Target":"/t","TmpfsOptions":{"Options":[["exec"]]}}]}"#,
-                true,
                 None,
             ),
             (
                 r#"{"Mounts":[{"Type":"tmpfs","Target":"/sys/fs"}]}"#,
-                false,
                 Some("a tmpfs mount at /sys/fs"),
             ),
-            (
-                r#"{"Mounts":[{"Type":"bind","Target":"/sys"}]}"#,
-                false,
-                None,
-            ),
+            (r#"{"Mounts":[{"Type":"bind","Target":"/sys"}]}"#, None),
             (
                 r#"{"Mounts":[{"Type":"bind","Target":"/dev/"}]}"#,
-                false,
                 Some("a bind mount at /dev"),
             ),
         ] {
             let spec: ContainerSpec = crate::json::read(json).unwrap();
-            assert_eq!(spec.extended_setting().is_some(), is_extended, "{json}");
             assert_eq!(spec.engine_only_setting().as_deref(), engine_only, "{json}");
         }
     }

@@ -4,8 +4,8 @@
 //! version of the spec. The mount is a volume whose label names the archive, which uses only fields that Docker's
 //! clients keep. If the volume is anonymous, each task gets a copy of the files. Otherwise they are merged into it.
 //!
-//! The archive of a directory has the entry `.`, and that of a file has only the file. From
-//! [`crate::Level::RELEASES`] on, an archive may be a series of gzipped tar files.
+//! The archive of a directory has the entry `.`, and that of a file has only the file. An archive may be a
+//! series of gzipped tar files.
 
 use super::Mount;
 use crate::labels::table::SOURCE;

@@ -60,29 +60,28 @@ pub struct NodeStatus {
     pub quorum_since: WallTime,
     /// The newer lineages that were started without this quorum, at most [`STRAYS_MAX`].
     pub strays: BTreeSet<u64>,
-    /// The identities of the node's volumes, and its standby copies. Empty below [`crate::Level::STANDBY`].
+    /// The identities of the node's volumes, and its standby copies.
     pub standby: VolumeReports,
-    /// What keeps the node's packets from faster paths. There are none below [`crate::Level::KERNEL_PATHS`].
+    /// What keeps the node's packets from faster paths.
     pub path_obstacles: Obstacles,
-    /// What the node knows about the failover of volumes. Empty below [`crate::Level::CHECKED_STANDBY`].
+    /// What the node knows about the failover of volumes.
     pub volume_checks: VolumeChecks,
     /// The tasks from which this ingress node repeatedly gets no response, each with the cause, at most
-    /// [`FAILING_TASKS_MAX`]. Empty below [`crate::Level::INGRESS_NODES`].
+    /// [`FAILING_TASKS_MAX`].
     pub failing_tasks: BTreeMap<TaskId, String>,
-    /// The volumes whose standby copies do not fit on this node's disk. Empty below [`crate::Level::MOUNTED_DATA`].
+    /// The volumes whose standby copies do not fit on this node's disk.
     pub oversized_copies: BTreeSet<String>,
-    /// The reason why the node is unfit. `None` if it is fit, and below [`crate::Level::FITNESS`].
+    /// The reason why the node is unfit. `None` if it is fit.
     pub unfitness: Option<Unfitness>,
-    /// This ingress node's verdicts on the new tasks of guarded updates, at most [`VERDICTS_MAX`]. Empty below
-    /// [`crate::Level::GUARDED_UPDATES`].
+    /// This ingress node's verdicts on the new tasks of guarded updates, at most [`VERDICTS_MAX`].
     pub verdicts: BTreeMap<TaskId, Verdict>,
-    /// Those of `volumes` that are kept for an image and hold a file. Empty below [`crate::Level::IMAGE_DATA`].
+    /// Those of `volumes` that are kept for an image and hold a file.
     pub nonempty_image_volumes: BTreeSet<String>,
-    /// The part of `memory_bytes` that is kept for the system. 0 below [`crate::Level::RELEASES`].
+    /// The part of `memory_bytes` that is kept for the system.
     pub reserved_memory_bytes: u64,
-    /// True if a service manager restarts the daemon after a crash. False below [`crate::Level::RELEASES`].
+    /// True if a service manager restarts the daemon after a crash.
     pub is_supervised: bool,
-    /// The names of the node's CDI devices. Empty below [`crate::Level::CDI_DEVICES`].
+    /// The names of the node's CDI devices.
     pub devices: BTreeSet<String>,
     /// Those of `volumes` that hold nothing but the files that a client has sent, as it has sent them. Empty below
     /// [`crate::Level::UNWRITTEN_VOLUMES`].
@@ -186,27 +185,5 @@ impl NodeStatus {
     /// Returns the memory that tasks may reserve and use together.
     pub fn allocatable_memory_bytes(&self) -> u64 {
         self.memory_bytes.saturating_sub(self.reserved_memory_bytes)
-    }
-
-    /// Returns the number of trailing fields that are zero. Each encodes to one byte.
-    pub(super) fn trailing_zero_fields(&self) -> usize {
-        let unset = [
-            self.unwritten_volumes.is_empty(),
-            self.devices.is_empty(),
-            !self.is_supervised,
-            self.reserved_memory_bytes == 0,
-            self.nonempty_image_volumes.is_empty(),
-            self.verdicts.is_empty(),
-            self.unfitness.is_none(),
-            self.oversized_copies.is_empty(),
-            self.failing_tasks.is_empty(),
-            self.volume_checks.is_empty(),
-            self.path_obstacles.is_empty(),
-            self.standby.is_empty(),
-            self.strays.is_empty(),
-            self.quorum_since == WallTime(0),
-            self.ranges.is_empty(),
-        ];
-        unset.into_iter().take_while(|is_unset| *is_unset).count()
     }
 }

@@ -102,18 +102,4 @@ impl super::ServiceObject {
             .as_ref()
             .is_some_and(|runs| runs.active().is_none())
     }
-
-    /// Returns the number of trailing fields that are zero. Each encodes to one byte.
-    pub(super) fn trailing_zero_fields(&self) -> usize {
-        let unset = [
-            self.dns_challenge.is_none(),
-            self.hold.is_none(),
-            !self.skips_checks,
-            self.ingress_nodes.is_empty(),
-            self.rebalance.is_none(),
-            self.runs.is_none(),
-            self.update.is_none(),
-        ];
-        unset.into_iter().take_while(|is_unset| *is_unset).count()
-    }
 }

@@ -40,13 +40,13 @@ pub struct ServiceObject {
     pub runs: Option<Runs>,
     /// The last rebalancing since the spec was written.
     pub rebalance: Option<Rebalance>,
-    /// The addresses for the last run of a job that follows the ingress nodes. Empty below [`crate::Level::INGRESS_NODES`].
+    /// The addresses for the last run of a job that follows the ingress nodes.
     pub ingress_nodes: Vec<IpAddr>,
-    /// True if the last update skips its checks and its watch. False below [`crate::Level::RELEASES`].
+    /// True if the last update skips its checks and its watch.
     pub skips_checks: bool,
-    /// Set while a deployment holds the service. `None` below [`crate::Level::RELEASES`].
+    /// Set while a deployment holds the service.
     pub hold: Option<crate::write::handover::Hold>,
-    /// The record for the last run of a job that sets DNS records. `None` below [`crate::Level::DNS_CHALLENGES`].
+    /// The record for the last run of a job that sets DNS records.
     pub dns_challenge: Option<crate::credentials::tls::DnsChallenge>,
 }
 

@@ -18,15 +18,13 @@ pub struct Slot {
     /// [`crate::settings::ClusterSettings::task_history`] that have ended, and some that are still shutting down.
     pub tasks: Vec<SlotTask>,
     /// The node on which the slot's last task kept data ([`super::TaskReport::keeps_data`]). Unlike reports, this survives the
-    /// loss of that node. `None` below [`crate::Level::REMEMBERED_DATA`].
+    /// loss of that node.
     pub home: Option<NodeId>,
-    /// Why tasks are replaced, where that is no error and so not in their notes. Empty below
-    /// [`crate::Level::RECORDED_DECISIONS`].
+    /// Why tasks are replaced, where that is no error and so not in their notes.
     pub reasons: BTreeMap<TaskId, String>,
-    /// The last task that has passed the check of a guarded update, and the time of that by its node's clock. `None`
-    /// below [`crate::Level::RECORDED_DECISIONS`].
+    /// The last task that has passed the check of a guarded update, and the time of that by its node's clock.
     pub passed: Option<(TaskId, WallTime)>,
-    /// `None` until the first restart, and below [`crate::Level::COUNTED_RESTARTS`].
+    /// `None` until the first restart.
     pub restarts: Option<Restarts>,
     /// True once a task of a service with [an implied restart](crate::spec::ServiceSpec::has_implied_restart) has
     /// proved to be no one-off step. False below [`crate::Level::IMPLIED_RESTARTS`].
@@ -64,18 +62,6 @@ impl Slot {
             }
             Some(_) | None => &task.note,
         }
-    }
-
-    /// Returns the number of trailing fields that are zero. Each encodes to one byte.
-    pub(super) fn trailing_zero_fields(&self) -> usize {
-        let unset = [
-            !self.keeps_running,
-            self.restarts.is_none(),
-            self.passed.is_none(),
-            self.reasons.is_empty(),
-            self.home.is_none(),
-        ];
-        unset.into_iter().take_while(|is_unset| *is_unset).count()
     }
 
     /// Returns a slot with these tasks, which have kept no data.

@@ -40,26 +40,15 @@ pub struct TaskReport {
     pub keeps_data: bool,
     /// The writable volumes of the container that its spec does not name, by their path in the container. The value is
     /// the name of a volume that is kept for the image, or empty for one that is removed with the task. `None` until
-    /// the container has run, and below [`crate::Level::MOUNTED_DATA`].
+    /// the container has run.
     pub unnamed_volumes: Option<UnnamedVolumes>,
-    /// `None` until the task runs, for a service outside a stack, and below [`crate::Level::RELEASES`].
+    /// `None` until the task runs, and for a service outside a stack.
     pub startup: Option<Startup>,
-    /// True if a starting daemon has found the container dead, as after a reboot. False below
-    /// [`crate::Level::STORED_RELEASES`].
+    /// True if a starting daemon has found the container dead, as after a reboot.
     pub is_interrupted: bool,
 }
 
-impl TaskReport {
-    /// Returns the number of trailing fields that are zero. Each encodes to one byte.
-    pub(super) fn trailing_zero_fields(&self) -> usize {
-        let unset = [
-            !self.is_interrupted,
-            self.startup.is_none(),
-            self.unnamed_volumes.is_none(),
-        ];
-        unset.into_iter().take_while(|is_unset| *is_unset).count()
-    }
-}
+impl TaskReport {}
 
 /// How a task has started, which is what is expected of its successor.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

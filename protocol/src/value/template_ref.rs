@@ -9,7 +9,7 @@ use sha2::{Digest, Sha256};
 /// Records store both forms as a string. A hash cannot be mistaken for JSON, because a template is an object.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TemplateRef {
-    /// JSON of [`crate::spec::TaskTemplate`], in tasks that were written below [`crate::Level::TEMPLATES`].
+    /// JSON of [`crate::spec::TaskTemplate`], if it is too large for a record, or was stored by version 0.1.
     Inline(String),
     /// The hash of that JSON, which is part of the key of its record: [`crate::Key::template`].
     Hash(u128),

@@ -1,5 +1,5 @@
 //! The writes by which a deployment hands data, ports and routes from one service to another, so that its client may die
-//! at any step. They need [`crate::Level::RELEASES`].
+//! at any step.
 
 use std::time::Duration;
 

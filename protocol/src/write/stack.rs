@@ -1,4 +1,4 @@
-//! The writes that begin and advance the release of a stack. They need [`crate::Level::STORED_RELEASES`].
+//! The writes that begin and advance the release of a stack.
 
 use serde::{Deserialize, Serialize};
 

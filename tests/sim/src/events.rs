@@ -266,7 +266,11 @@ impl Sim {
             Action::HttpRoutes(table) => self.hosts[index].http_table = table,
             Action::Routes { ingress, .. } => self.hosts[index].ports = ingress,
             Action::Overlay(plan) => self.hosts[index].overlay = *plan,
-            Action::Volumes(plan) => self.hosts[index].storage.plan = Some((life, plan)),
+            Action::Volumes(mut plan) => {
+                let storage = &mut self.hosts[index].storage;
+                plan.unrecorded.retain(|_| !storage.is_unreported);
+                storage.plan = Some((life, plan));
+            }
             Action::VolumeLeases(leases) => self.set_volume_leases(index, leases),
             Action::RotateKeys => self.rotate(index),
             Action::BeginLineage => self.supersede_strays(index),

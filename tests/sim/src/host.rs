@@ -222,7 +222,7 @@ impl Host {
     /// Returns the level of the cluster, as far as the daemon knows it.
     pub(super) fn cluster_level(&self) -> Level {
         self.control()
-            .map_or(Level::FIRST, |control| control.store().level())
+            .map_or(Level::OLDEST, |control| control.store().level())
     }
 
     /// Returns the lowest level at which a version can open the machine's disk.
@@ -237,7 +237,7 @@ impl Host {
             .map(Record::level)
             .chain(pending)
             .max()
-            .unwrap_or(Level::FIRST)
+            .unwrap_or(Level::OLDEST)
     }
 
     pub(super) fn crash(&mut self, all: bool) {

@@ -238,6 +238,7 @@ impl Sim {
             let id = NodeId(sim.random.random());
             let mut host = Host::new(id, role, sim.now().wall);
             host.level = options.level;
+            host.storage.is_unreported = options.bug == Some(Bug::VolumesAreUnknown);
             sim.hosts.push(host);
             sim.indices.insert(id, index);
         }
@@ -287,7 +288,12 @@ impl Sim {
         let workers = self.hosts[listed_from..].iter().map(|host| host.id);
         let (mut records, leases) =
             bootstrap::records(self.hosts[0].id, workers, WallTime(WALL_START));
-        records.retain(|record| record.level() <= self.options.level);
+        for record in records
+            .iter_mut()
+            .filter(|record| record.key == shoal_protocol::Key::LEVEL)
+        {
+            record.body = shoal_protocol::codec::encode(&self.options.level).ok();
+        }
         self.hosts[0].disk_init(records, leases);
         self.start(0);
     }

@@ -12,7 +12,6 @@ use rand::{RngExt, SeedableRng};
 use shoal_control::core::volumes::with_facts;
 use shoal_control::core::{Control, RequestId};
 use shoal_control::storage::volumes::{Facts, health};
-use shoal_protocol::Level;
 use shoal_protocol::spec::Availability;
 use shoal_protocol::write::Write;
 
@@ -112,18 +111,13 @@ fn run_with(options: Options, draw: fn(&mut StdRng) -> Command) -> Report {
 
 impl Operator {
     fn new(options: Options) -> Self {
-        let Options { seed, level, .. } = options;
+        let seed = options.seed;
         let mut sim = Sim::with_first_node(Options {
             nodes: MACHINES,
             ..options
         });
         (1..MEMBERS).for_each(|index| sim.join(index));
         sim.run_for(Duration::from_secs(10));
-        if level < Level::CURRENT {
-            // It was bootstrapped without the record of a level.
-            sim.request(0, Write::RaiseLevel { to: level });
-            sim.run_for(Duration::from_secs(1));
-        }
 
         let mut machines = [Membership::Spare; MACHINES];
         machines[..MEMBERS].fill(Membership::Member);

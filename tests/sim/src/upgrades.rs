@@ -31,7 +31,7 @@ const FINISH: Write = Write::RaiseLevel { to: Level::CURRENT };
 /// Runs one seed until the upgrade is finished, and returns the cluster.
 pub fn run(options: Options) -> Sim {
     let mut sim = Sim::new(Options {
-        level: Level::FIRST,
+        level: Level::OLDEST,
         ..options
     });
     let mut random = StdRng::seed_from_u64(options.seed ^ 0x17);
@@ -47,7 +47,7 @@ pub fn run(options: Options) -> Sim {
         switch_version(&mut sim, at);
         use_cluster(&mut sim, &mut wanted, &mut random);
     }
-    for at in sim.hosts_where(|host| host.level == Level::FIRST) {
+    for at in sim.hosts_where(|host| host.level == Level::OLDEST) {
         switch_version(&mut sim, at);
         use_cluster(&mut sim, &mut wanted, &mut random);
     }
@@ -69,10 +69,10 @@ pub fn run(options: Options) -> Sim {
 
 /// Restarts a daemon with the version that it does not have.
 fn switch_version(sim: &mut Sim, at: usize) {
-    let (level, situation) = if sim.hosts[at].level == Level::FIRST {
+    let (level, situation) = if sim.hosts[at].level == Level::OLDEST {
         (Level::CURRENT, Situation::NodeUpgraded)
     } else {
-        (Level::FIRST, Situation::NodeDowngraded)
+        (Level::OLDEST, Situation::NodeDowngraded)
     };
     if level < sim.hosts[at].disk_level() {
         let detail = format!("the former version cannot open the disk of n{at}");
@@ -89,7 +89,7 @@ fn switch_version(sim: &mut Sim, at: usize) {
 fn use_cluster(sim: &mut Sim, wanted: &mut Wanted, random: &mut StdRng) {
     sim.run_for(Duration::from_millis(random.random_range(0..8_000)));
 
-    let is_mixed = sim.hosts.iter().any(|host| host.level == Level::FIRST);
+    let is_mixed = sim.hosts.iter().any(|host| host.level == Level::OLDEST);
     if is_mixed && random.random_range(0..3) == 0 {
         match sim.submit(random.random_range(0..3), FINISH) {
             Err(WriteError::Precondition(_)) => sim.cover(Situation::WriteDenied),

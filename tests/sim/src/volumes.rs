@@ -32,6 +32,8 @@ pub struct Volume {
 /// The volumes of a machine.
 #[derive(Debug, Default)]
 pub struct Storage {
+    /// See [`crate::Bug::VolumesAreUnknown`].
+    pub(super) is_unreported: bool,
     /// The volumes by name, those that were set aside too.
     pub volumes: BTreeMap<String, Volume>,
     /// The standby copies by name, with their rows.
@@ -62,6 +64,10 @@ pub struct Storage {
 impl Storage {
     /// Adds the volumes to a node's status.
     pub(super) fn report(&self, status: NodeStatus) -> NodeStatus {
+        if self.is_unreported {
+            return status;
+        }
+
         let mut standby = VolumeReports::new();
         for (name, volume) in self
             .volumes

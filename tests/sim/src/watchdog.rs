@@ -7,7 +7,7 @@ use shoal_control::task::ContainerPlan;
 use shoal_protocol::TaskId;
 use shoal_protocol::volume::Fence;
 
-use super::{Sim, Situation};
+use super::{Bug, Sim, Situation};
 
 /// The leases of a machine.
 #[derive(Debug, Default)]
@@ -57,6 +57,10 @@ impl Sim {
 
     /// Kills the writers whose deadline has passed.
     pub(super) fn step_watchdog(&mut self, index: usize) {
+        if self.options.bug == Some(Bug::WatchdogSleeps) {
+            return;
+        }
+
         let host = &self.hosts[index];
         let now = host.clock(self.now()).time;
         let deadlines = &host.storage.watchdog.deadlines;

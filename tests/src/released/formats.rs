@@ -15,7 +15,7 @@ use shoal_protocol::value::{
     Claim, ClusterObject, NodeObject, NodeStatus, Progress, RequestLog, SCHEMA, ServiceObject,
     Slot, TaskReport, TemplateRef, Value,
 };
-use shoal_protocol::{Key, Kind, Level, NodeId, ObjectId, Record, ServiceId, TaskId, codec};
+use shoal_protocol::{Key, Kind, NodeId, ObjectId, Record, ServiceId, TaskId, codec};
 
 use super::sample::samples;
 
@@ -154,17 +154,14 @@ fn record<T: Serialize + DeserializeOwned + Clone>(
     Ok(())
 }
 
-/// Checks that this version reads a line of [`all`] and writes the same bytes again.
+/// Checks that this version reads a line of [`all`] and writes it again. A record may have gained fields that are zero.
 pub fn check(line: &str) -> Result<()> {
     let (kind, rest) = line.split_once(' ').context("line has no frame")?;
     if kind == "message" {
         let frame = hex::decode(rest)?;
         let message: PeerMessage = codec::decode(&frame)?;
-        // Each released version has one of these levels.
-        let levels = (Level::FIRST.0..=Level::CURRENT.0).map(Level);
-        let mut encoded = levels.filter_map(|level| message.encode(level).ok());
         ensure!(
-            encoded.any(|again| again == frame),
+            codec::encode(&message)? == frame,
             "{message:?} is encoded in another way"
         );
         return Ok(());
@@ -177,8 +174,10 @@ pub fn check(line: &str) -> Result<()> {
         "{record:?} has another hash"
     );
     let value = Value::from_record(&record)?.context("record has no value")?;
+    let body = value.encode()?;
+    let added = body.strip_prefix(record.body.as_deref().unwrap_or_default());
     ensure!(
-        Some(value.encode()?) == record.body,
+        added.is_some_and(|added| added.iter().all(|byte| *byte == 0)),
         "{value:?} is encoded in another way"
     );
     ensure!(

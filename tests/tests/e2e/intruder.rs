@@ -16,10 +16,10 @@ const DEADLINE: Duration = Duration::from_secs(60);
 /// The protocols between nodes, and one that does not exist.
 const PROTOCOLS: [&str; 8] = [
     "/shoal/hello/1",
-    "/shoal/join/1",
-    "/shoal/control/2",
-    "/shoal/tunnel/1",
-    "/shoal/api/1",
+    "/shoal/join/9",
+    "/shoal/control/9",
+    "/shoal/tunnel/2",
+    "/shoal/api/2",
     "/shoal/renew/1",
     "/shoal/secret/2",
     "/shoal/nonsense/1",

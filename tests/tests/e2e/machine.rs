@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result};
 use shoal_tests::lab::{bin_dir, released_programs, repository};
+use shoal_tests::released::PREVIOUS;
 
 use crate::scripts::{command, run};
 
@@ -80,7 +81,7 @@ fn the_package_lives_on_debian_13() -> Result<()> {
 #[test]
 #[ignore = "needs root and an emulator"]
 fn the_package_upgrades_an_installation_by_hand() -> Result<()> {
-    let older = released_programs("147022e")?;
+    let older = released_programs(PREVIOUS)?;
     let mut files = vec![package(".deb")?];
     files.extend(["shoal", "shoald", "shoald.service"].map(|name| older.join(name)));
     story("upgrade", &[], &files)
@@ -140,7 +141,7 @@ fn setup_installs_the_package_on_a_machine_with_systemd() -> Result<()> {
 #[ignore = "needs root and the tools that scripts/test setup installs"]
 fn setup_explains_each_failure_and_succeeds_at_the_second_try() -> Result<()> {
     run(command("tests/machine/setup")?
-        .arg(released_programs("e5d2c459")?)
+        .arg(released_programs(PREVIOUS)?)
         .arg("target/compat-client/usr/bin/docker"))
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use shoal_tests::http;
-use shoal_tests::lab::{Driver, IMAGE, Lab, LabConfig, Link, Nat, bin_dir, released_programs};
+use shoal_tests::lab::{Driver, IMAGE, Lab, LabConfig, Link, Nat};
 use shoal_tests::packet_path::PacketPath::{self, Vxlan, WireGuard};
 use shoal_tests::packet_path::WireGuardGo;
 use shoal_tests::traffic::{Requests, Route, Transfer};
@@ -133,54 +133,6 @@ fn a_star_over_ipv6_has_paths_only_while_there_are_connections() -> Result<()> {
         kept.into_iter()
             .try_for_each(|requests| requests.stop().map(drop))
     })
-}
-
-#[test]
-#[ignore = "needs root"]
-fn connections_with_a_large_mtu_stay_through_an_upgrade() -> Result<()> {
-    let old = released_programs("e5d2c459")?;
-    with_cluster(
-        2,
-        |config| config.bin_dir = old,
-        |lab| {
-            // In a queue of a few packets, one transfer can lock the other out for a minute (RFC 2309, section 2).
-            lab.node(2).set_link(Link {
-                queue: Duration::from_millis(100),
-                ..Link::wan(2, 0.0, 5.0)
-            })?;
-            let networks = Network::both(lab, &["--opt", "com.docker.network.driver.mtu=9000"])?;
-            let transfers = [
-                Transfer::start(&networks[0].route()?, 1)?,
-                Transfer::start(&networks[1].route()?, 1)?,
-            ];
-            for node in lab.nodes() {
-                node.stop()?;
-                node.install(&bin_dir()?)?;
-                node.start_and_wait(START_WAIT)?;
-                wait_until("all nodes are ready", WAIT, || lab.all_ready())?;
-                transfers.iter().try_for_each(wait_for_progress)?;
-                wait_for_note(lab, Some("then run 'shoal upgrade finish'"))?;
-            }
-            lab.node(1).shoal().ok(&["upgrade", "finish"])?;
-            networks
-                .iter()
-                .try_for_each(|network| network.wait_for_routes(lab, true).map(drop))?;
-            wait_for_note(lab, None)?;
-            lab.nodes().try_for_each(|node| node.kill_daemon())?;
-            for transfer in transfers {
-                wait_for_progress(&transfer)?;
-                transfer.stop()?;
-            }
-            for [client, server] in networks.iter().map(Network::ends) {
-                let from = socket(client, client.address)?;
-                let to = socket(server, server.address)?;
-                wait_until("a large datagram arrives", WAIT, || {
-                    arrives(&from, &to, &[0; 8000])
-                })?;
-            }
-            Ok(())
-        },
-    )
 }
 
 /// Runs a test in a cluster with one manager, whose nodes have WireGuard.

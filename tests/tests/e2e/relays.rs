@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use shoal_containers::conformance::TestImage;
-use shoal_tests::lab::{Driver, IMAGE, Lab, LabConfig, Link, Nat, released_programs};
+use shoal_tests::lab::{Driver, IMAGE, Lab, LabConfig, Link, Nat};
 use shoal_tests::shoal::text;
 use shoal_tests::traffic::{Requests, Route, Transfer};
 use shoal_tests::wait::wait_until;
@@ -134,40 +134,6 @@ fn status_names_links_that_are_slow_or_lossy_or_drop_large_packets() -> Result<(
         lab.node(3).set_link(Link::default())?;
         wait_status(&lab, 0, "").map(drop)
     })
-}
-
-#[test]
-#[ignore = "needs root"]
-fn an_older_worker_has_no_path_until_it_is_upgraded() -> Result<()> {
-    let lab = behind_nats(Nat::Masquerade, |_| {})?;
-    let old = released_programs("e5d2c459")?;
-    [1, 3]
-        .into_iter()
-        .try_for_each(|node| lab.node(node).install(&old))?;
-    let upgrade = |node| {
-        lab.node(node).stop()?;
-        lab.node(node).install(&shoal_tests::lab::bin_dir()?)?;
-        lab.node(node).start_and_wait(START_WAIT)
-    };
-    let steps = || {
-        lab.start_all()?;
-        ["n2", "n3"]
-            .into_iter()
-            .try_for_each(|name| wait_status(&lab, 0, name).map(drop))?;
-        upgrade(1)?;
-        wait_status(&lab, 1, "no path between n2 and n3")?;
-        let links = lab.node(1).shoal().run(&["node", "links"])?;
-        ensure!(
-            links.code == 0
-                && links
-                    .stderr
-                    .contains("node n3 did not respond: its version"),
-            "{links:?}"
-        );
-        upgrade(3)?;
-        wait_status(&lab, 0, "relayed links: n2 and n3 (via n1)").map(drop)
-    };
-    check(&lab, steps())
 }
 
 fn behind_nats(nat: Nat, change: impl FnOnce(&mut LabConfig)) -> Result<Cluster> {

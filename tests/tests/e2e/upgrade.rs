@@ -1,4 +1,4 @@
-//! Clusters that are upgraded from a released version while they work: node by node, back, and forward again.
+//! Clusters that are upgraded from the previous release while they work: node by node, back, and forward again.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -6,33 +6,20 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use rand::seq::{IndexedRandom, SliceRandom};
-use shoal_protocol::Level;
 use shoal_tests::database::{self, PACKAGES, PATHS, PRINT_ROWS};
 use shoal_tests::lab::{Driver, IMAGE, Lab, bin_dir, process, released_programs, repository};
 use shoal_tests::load::{Load, Request};
+use shoal_tests::released::PREVIOUS;
 use shoal_tests::shoal::text;
 use shoal_tests::wait::{wait_for, wait_until};
 
 use crate::{CREATE, PUBLISHED, START_WAIT, WAIT, check, cluster, seeded};
 
+mod backups;
 mod layouts;
 mod mixed;
-mod releases;
-mod stacks;
-mod standby;
+mod unfinished;
 mod workloads;
-
-/// The releases that share a cluster with this version.
-const V0_1: &str = "147022e";
-const V0_2: &str = "e5d2c459";
-const V0_3: &str = "984fa14";
-const V0_4: &str = "5a561b2";
-const V0_5: &str = "ed8bd14";
-const V0_6: &str = "06991b0";
-const V0_7: &str = "22c19f4";
-
-/// The first release. It shares no cluster with other versions.
-const FIRST: &str = "c7ddfca";
 
 /// Requests through the published port, by all nodes in turn.
 const PER_SECOND: u32 = 50;
@@ -204,53 +191,7 @@ fn check_requests(
     Ok(())
 }
 
-#[test]
-#[ignore = "needs root"]
-fn a_cluster_of_0_6_is_upgraded_node_by_node_and_back_while_it_works() -> Result<()> {
-    upgrade_from(V0_6, Level(7))
-}
-
-#[test]
-#[ignore = "needs root"]
-fn a_cluster_of_0_5_is_upgraded_in_the_same_way() -> Result<()> {
-    upgrade_from(V0_5, Level(6))
-}
-
-#[test]
-#[ignore = "needs root"]
-fn a_cluster_of_0_4_is_upgraded_in_the_same_way() -> Result<()> {
-    upgrade_from(V0_4, Level(5))
-}
-
-#[test]
-#[ignore = "needs root"]
-fn a_cluster_of_0_3_is_upgraded_in_the_same_way() -> Result<()> {
-    upgrade_from(V0_3, Level(4))
-}
-
-#[test]
-#[ignore = "needs root"]
-fn a_cluster_of_0_2_is_upgraded_in_the_same_way() -> Result<()> {
-    upgrade_from(V0_2, Level(3))
-}
-
-#[test]
-#[ignore = "needs root"]
-fn a_cluster_of_0_1_is_upgraded_in_the_same_way() -> Result<()> {
-    upgrade_from(V0_1, Level(2))
-}
-
-/// Upgrades a cluster of a release, whose level is `level`.
-fn upgrade_from(release: &str, level: Level) -> Result<()> {
-    let old = released_programs(release)?;
-    let cluster = cluster(5, Driver::Embedded, |config| {
-        config.use_roles();
-        config.bin_dir = old.clone();
-    })?;
-    check(&cluster, upgrade_under_load(&cluster, &old, level))
-}
-
-fn upgrade_under_load(lab: &Lab, old: &Path, level: Level) -> Result<()> {
+fn upgrade_under_load(lab: &Lab, old: &Path) -> Result<()> {
     let mut random = seeded()?;
     let new = bin_dir()?;
     let out = tempfile::tempdir()?;
@@ -312,9 +253,6 @@ fn upgrade_under_load(lab: &Lab, old: &Path, level: Level) -> Result<()> {
     let shoal = lab.node(1).shoal();
     shoal.ok(&["upgrade", "finish"])?;
     written.write(lab, 2)?;
-    if level < Level::DATA_RULES {
-        check_node_loss_default(lab)?;
-    }
 
     check_requests(lab, &load.stop()?, &restarts)?;
     ensure!(
@@ -327,29 +265,8 @@ fn upgrade_under_load(lab: &Lab, old: &Path, level: Level) -> Result<()> {
     let client = [&["exec", "client"], &PRINT_ROWS[..]].concat();
     database::check_rows(&acknowledged, &lab.node(5).shoal().ok(&client)?)?;
 
-    if level < Level::CURRENT {
-        check_downgrade_is_refused(lab, old)?;
-    }
+    check_downgrade_is_refused(lab, old)?;
     written.check(lab)
-}
-
-/// The cluster names the services that would start without their data, until its operator changes the rule. Neither
-/// that nor a write that changes nothing replaces a task, as the caller checks.
-fn check_node_loss_default(lab: &Lab) -> Result<()> {
-    let shoal = lab.node(1).shoal();
-    let is_named = || {
-        anyhow::Ok(
-            shoal.status()?["Notes"]
-                .to_string()
-                .contains("down for 30 s: client, db;"),
-        )
-    };
-    ensure!(is_named()?, "{}", shoal.status()?);
-    shoal.ok(&["swarm", "update", "--on-node-loss", "wait"])?;
-    wait_until("no service is at risk", WAIT, || Ok(!is_named()?))?;
-    shoal
-        .ok(&["service", "update", "--image", database::IMAGE, "db"])
-        .map(drop)
 }
 
 /// After the upgrade was finished, the older daemon does not start, and says why.
@@ -369,51 +286,17 @@ fn check_downgrade_is_refused(lab: &Lab, old: &Path) -> Result<()> {
     wait_until("all nodes are ready on all nodes", WAIT, || lab.all_ready()).map(drop)
 }
 
-/// All daemons are stopped and started with this version, as docs/upgrades.md tells for the first builds.
-#[test]
-#[ignore = "needs root"]
-fn a_cluster_of_the_first_version_is_upgraded_at_once() -> Result<()> {
-    let old = released_programs(FIRST)?;
-    let new = bin_dir()?;
-    let cluster = cluster(3, Driver::Embedded, |config| {
-        config.use_roles();
-        config.bin_dir = old;
-    })?;
-    let result = (|| {
-        cluster.form()?;
-        cluster.load_image()?;
-        super::serve(&cluster, 3)?;
-        let before = containers(&cluster);
-        let mut written = Written(Vec::new());
-        written.write(&cluster, 1)?;
-        cluster.nodes().try_for_each(|node| node.stop())?;
-        let begin = Instant::now();
-        for node in cluster.nodes() {
-            node.install(&new)?;
-            node.start()?;
-        }
-        wait_until("all nodes are ready on all nodes", WAIT, || {
-            cluster.all_ready()
-        })?;
-        written.write(&cluster, 2)?;
-        println!("a write {:.1?} after the start", begin.elapsed());
-        super::wait_healthy(&cluster, 3, &[])?;
-        ensure!(
-            containers(&cluster) == before,
-            "containers were restarted: {before:?}, now {:?}",
-            containers(&cluster)
-        );
-        Ok(())
-    })();
-    check(&cluster, result)
-}
-
 mod story {
     use super::*;
 
     #[test]
     #[ignore = "needs root"]
     fn a_cluster_of_0_7_is_upgraded_node_by_node_and_back_while_it_works() -> Result<()> {
-        upgrade_from(V0_7, Level(8))
+        let old = released_programs(PREVIOUS)?;
+        let cluster = cluster(5, Driver::Embedded, |config| {
+            config.use_roles();
+            config.bin_dir = old.clone();
+        })?;
+        check(&cluster, upgrade_under_load(&cluster, &old))
     }
 }

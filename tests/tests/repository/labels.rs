@@ -18,15 +18,8 @@ fn row(label: &Label) -> String {
         return format!("| `{name}` | {place} | {meaning} |");
     }
     let flag = label.flag.map(|flag| format!(", `{flag}`"));
-    let needs = match label.feature {
-        None => String::new(),
-        Some(feature) => match feature.only_for {
-            None => format!("{} ", feature.level),
-            Some(value) => format!("{} for {value} ", feature.level),
-        },
-    };
     format!(
-        "| `{name}`{} | {place} | {value} | {needs}| {meaning} |",
+        "| `{name}`{} | {place} | {value} | {meaning} |",
         flag.unwrap_or_default()
     )
 }

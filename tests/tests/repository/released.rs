@@ -19,8 +19,7 @@ use shoal_tests::released::{Contents, PASSPHRASE, Release, formats};
 
 /// Commits that count as released, with what they lack.
 const RELEASED: [(&str, &[&str]); 9] = [
-    // Its messages are not spoken any more: its daemons are all stopped for the upgrade.
-    ("c7ddfca", &["formats.txt", "handshakes.txt", "backup"]),
+    ("c7ddfca", &["formats.txt", "backup"]),
     ("147022e", &[]),
     ("f75c736", &[]),
     ("e5d2c45", &[]),
@@ -31,22 +30,28 @@ const RELEASED: [(&str, &[&str]); 9] = [
     ("22c19f4", &[]),
 ];
 
-const FILES: [&str; 7] = [
+const FILES: [&str; 5] = [
     "n1.tar.gz",
     "n2.tar.gz",
     "stored.txt",
-    "surface.txt",
     "formats.txt",
-    "handshakes.txt",
     "backup",
 ];
+
+/// The files that only the record of the previous release has.
+const PREVIOUS_FILES: [&str; 2] = ["surface.txt", "handshakes.txt"];
 
 fn releases() -> Result<Vec<Release>> {
     let releases = Release::all()?;
     for (commit, lacks) in RELEASED {
         let release = releases.iter().find(|release| release.commit() == commit);
         let release = release.with_context(|| format!("tests/released/{commit} is gone"))?;
-        for file in FILES.iter().filter(|file| !lacks.contains(file)) {
+        let previous = PREVIOUS_FILES.iter().filter(|_| release.is_previous());
+        for file in FILES
+            .iter()
+            .chain(previous)
+            .filter(|file| !lacks.contains(file))
+        {
             ensure!(
                 release.dir.join(file).is_file(),
                 "tests/released/{commit} has no {file}"
@@ -223,7 +228,7 @@ fn messages_and_records_of_released_versions_are_read_and_written_as_before() ->
     Ok(())
 }
 
-const ADVICE: &str = "nodes of that version share clusters with this one, and its data directories are opened: see 'Versions' in \
+const ADVICE: &str = "the data directories of that version are opened: see 'Keep versions compatible' in \
                       docs/contributing.md for how a type may grow";
 
 /// So that the checks above cannot pass without looking.

@@ -76,38 +76,12 @@ pub(super) async fn retire(remote: &Remote) {
     }
 }
 
-/// Forwards a new local socket to that of `remote`, through the login that a session has opened. Returns its path.
-pub(super) async fn forward_socket(remote: &Remote) -> io::Result<PathBuf> {
-    let mut logins = LOGINS.lock().await;
-    let login = logins.iter_mut().rfind(|login| login.serves(remote));
-    let login = login.ok_or_else(|| io::Error::other("ssh has exited"))?;
-
-    login.forwarded_sockets += 1;
-    let socket = login
-        .directory
-        .join(format!("socket{}", login.forwarded_sockets));
-
-    let mut ssh = Command::new("ssh");
-    ssh.args(["-F", "/dev/null", "-S", &control_path(&login.directory)])
-        .args(["-O", "forward", "-L"])
-        .arg(format!("{}:{}", socket.display(), remote.socket()))
-        .arg("host")
-        .stdin(Stdio::null())
-        .kill_on_drop(true);
-    if with_timeout(SESSION_TIMEOUT, ssh.status()).await?.success() {
-        Ok(socket)
-    } else {
-        Err(io::Error::other("ssh failed to forward the socket"))
-    }
-}
-
 /// A login to a machine. It is closed when this value is dropped or the process exits.
 struct Login {
     /// `[USER@]HOST[:PORT]`.
     machine: String,
-    /// Holds the sockets. Other users have no access to it.
+    /// Holds the control socket. Other users have no access to it.
     directory: PathBuf,
-    forwarded_sockets: usize,
     is_retired: bool,
     _cleanup: Child,
 }
@@ -143,7 +117,6 @@ impl Login {
         Ok(Self {
             machine: remote.authority(),
             directory,
-            forwarded_sockets: 0,
             is_retired: false,
             _cleanup: cleanup,
         })

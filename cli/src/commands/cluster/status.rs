@@ -65,15 +65,12 @@ pub(crate) async fn run(client: &Client, args: StatusArgs) -> Result<(), CliErro
     }
 
     // The problems were printed; the exit status only reports that there are some.
-    match (status.is_healthy(), &status.services) {
-        (false, _) => Err(CliError::Failed(String::new())),
-        (true, None) if args.services => Err(CliError::Failed(
-            "the daemon does not report the health of services; upgrade it".to_owned(),
-        )),
-        (true, Some(under_replicated)) if args.services && !under_replicated.is_empty() => {
-            Err(CliError::Exited(EXIT_UNDER_REPLICATED))
-        }
-        (true, _) => Ok(()),
+    if !status.is_healthy() {
+        Err(CliError::Failed(String::new()))
+    } else if args.services && !status.services.is_empty() {
+        Err(CliError::Exited(EXIT_UNDER_REPLICATED))
+    } else {
+        Ok(())
     }
 }
 
@@ -90,12 +87,9 @@ async fn settled_status(client: &Client) -> Result<Value, CliError> {
     }
 }
 
-/// Fetches the disk usage of all nodes. A daemon before version 0.4 reports none.
+/// Fetches the disk usage of all nodes.
 pub(crate) async fn read_disks(client: &Client) -> Result<Vec<NodeDisk>, CliError> {
-    match client.get("/shoal/disks").await {
-        Err(error) if error.is_unknown_route() => Ok(Vec::new()),
-        response => response,
-    }
+    client.get("/shoal/disks").await
 }
 
 /// Adds the disks to a status, with warnings for the other nodes. The daemon already warns about its own disk.
@@ -270,7 +264,7 @@ fn lease_summary(status: &StatusReport) -> String {
 
 /// Lists the under-replicated services. Returns an empty string if there are none.
 fn service_table(status: &StatusReport) -> String {
-    let mut services: Vec<_> = status.services.iter().flatten().collect();
+    let mut services: Vec<_> = status.services.iter().collect();
     if services.is_empty() {
         return String::new();
     }
@@ -335,7 +329,7 @@ mod tests {
                 && render(&status).ends_with("\nNote: containers reach no other networks\n")
         );
         let lacking = json!([{"ID": "s", "Name": "web", "Running": 1, "Desired": 2, "Reason": "web.2: no suitable node"}]);
-        status.services = Some(serde_json::from_value(lacking).unwrap());
+        status.services = serde_json::from_value(lacking).unwrap();
         assert!(
             status.is_healthy(),
             "scripts wait for a cluster, not for its services"

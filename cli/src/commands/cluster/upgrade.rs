@@ -33,22 +33,18 @@ enum UpgradeCommand {
     Finish,
 }
 
-/// Fails if the cluster is below the level of a setting. An older daemon would accept the setting and ignore it.
-pub(crate) async fn require_level(
-    client: &Client,
-    needed: Level,
-    setting: &str,
-) -> Result<(), CliError> {
-    let level = match client.get::<Upgrade>("/shoal/upgrade").await {
-        Err(CliError::Daemon {
-            status: 404 | 501, ..
-        }) => None,
-        upgrade => Level::from_version(&upgrade?.level),
-    };
-    level
-        .unwrap_or(Level::FIRST)
-        .require(needed, setting)
-        .map_err(|error| CliError::Failed(error.to_string()))
+/// Returns the cluster's level. Fails if this client cannot work with it.
+pub(crate) async fn read_level(client: &Client) -> Result<Level, CliError> {
+    let upgrade: Upgrade = client.get("/shoal/upgrade").await?;
+    let level = Level::from_version(&upgrade.level).unwrap_or(Level::CURRENT);
+    if level < Level::OLDEST {
+        let previous = Level::OLDEST;
+        return Err(CliError::Failed(format!(
+            "this cluster is at {level}, which is too old for this client; with the client of {previous}, upgrade all nodes \
+             to {previous} and run 'shoal upgrade finish'"
+        )));
+    }
+    Ok(level)
 }
 
 /// Prints the versions of the nodes, or finishes the upgrade.

@@ -104,14 +104,7 @@ async fn forward(
 ) -> Result<(), CliError> {
     let task = short_names::any_replica(client, name).await?;
     let path = format!("/tasks/{}/port-forward?port={port}", escape(&task.id));
-    let mut remote = match client.upgrade(&path, &Value::Null).await {
-        Err(error) if error.is_not_found() => {
-            return Err(
-                error.with("Forwarding needs shoal 0.4 on the manager and on the task's node.")
-            );
-        }
-        upgraded => upgraded?.connection,
-    };
+    let mut remote = client.upgrade(&path, &Value::Null).await?.connection;
 
     // Applications reset their connections in normal operation, and report it themselves where it matters.
     let _ = local.set_nodelay(true);

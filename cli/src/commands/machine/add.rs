@@ -128,7 +128,7 @@ async fn add(
 
     let managers = reachable_managers(&cluster, openings, &mut host).await?;
     host.mention_kept_address(args.advertise_addr.as_deref());
-    host.provision(&args.packages, cluster.level).await?;
+    host.provision(&args.packages, Some(cluster.level)).await?;
     if !host.facts.is_member() {
         join(&cluster, &mut host, managers, args).await?;
     }
@@ -221,10 +221,7 @@ async fn mention_former_nodes(
             "it seems to have been reinstalled: its former node {id} is still listed"
         ));
 
-        let volumes: Vec<KnownVolume> = match client.get("/shoal/data").await {
-            Err(error) if error.is_unknown_route() => Vec::new(),
-            response => response?,
-        };
+        let volumes: Vec<KnownVolume> = client.get("/shoal/data").await?;
         for KnownVolume { name, outage, .. } in volumes.iter().filter(|volume| volume.node_id == id)
         {
             let separator = if outage.is_empty() { "" } else { ": " };

@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 
 use shoal_protocol::credentials::token::Role;
-use shoal_protocol::docker_api::{Info, Node, Swarm, Upgrade};
+use shoal_protocol::docker_api::{Info, Node, Swarm};
 use shoal_protocol::level::Level;
 
 use crate::client::{Client, Remote, SOCKET_DEFAULT, Target};
+use crate::commands::cluster::upgrade;
 use crate::context::{ContextStore, KnownMachine};
 use crate::error::CliError;
 use crate::output::short_id;
@@ -15,8 +16,7 @@ use crate::output::short_id;
 pub(super) struct Cluster {
     pub(super) swarm: Swarm,
     pub(super) nodes: Vec<Node>,
-    /// `None` if the manager is too old to report it.
-    pub(super) level: Option<Level>,
+    pub(super) level: Level,
     /// ID of the manager that the client is connected to.
     pub(super) manager: String,
     /// The known ssh addresses by node ID. `None` is the local machine.
@@ -39,10 +39,7 @@ impl Cluster {
         }
 
         let swarm: Swarm = client.get("/swarm").await?;
-        let level = match client.get::<Upgrade>("/shoal/upgrade").await {
-            Err(error) if error.is_not_found() => None,
-            response => Level::from_version(&response?.level),
-        };
+        let level = upgrade::read_level(client).await?;
 
         let store = ContextStore::locate()?;
         let context = match client.target() {

@@ -136,10 +136,10 @@ impl Host {
 
     fn check_level(&self, version: &str, level: Option<Level>) -> Result<(), CliError> {
         match (Level::from_version(version), level) {
-            (Some(offered), Some(needed)) if offered < needed => Err(self.shell.error(format!(
-                "the package has shoal {version}, and the cluster needs {needed} or newer; name a newer --package"
-            ))),
-            _ => Ok(()),
+            (Some(offered), Some(level)) => {
+                check_package(offered, level).map_err(|reason| self.shell.error(reason))
+            }
+            (None, _) | (_, None) => Ok(()),
         }
     }
 
@@ -211,4 +211,32 @@ pub(super) async fn read_facts(shell: &mut Shell, socket: &str) -> Result<Facts,
     let request = format!("facts {socket}");
     let output = shell.request("examine the machine", &request).await?;
     Ok(Facts::parse(&output))
+}
+
+/// Fails unless a daemon of the `offered` level can share a cluster of this `level`.
+fn check_package(offered: Level, level: Level) -> Result<(), String> {
+    let next = Level(level.0.saturating_add(1));
+    if offered < level {
+        Err(format!(
+            "the package has shoal {offered}, and the cluster needs {level} or newer; name a newer --package"
+        ))
+    } else if offered > next {
+        Err(format!(
+            "the package has shoal {offered}, and the cluster is at {level}; first upgrade all nodes to {next}, and run \
+             'shoal upgrade finish'"
+        ))
+    } else {
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_package_has_the_version_of_the_cluster_or_the_next() {
+        let allowed = [7, 8, 9, 10].map(|offered| check_package(Level(offered), Level(8)).is_ok());
+        assert_eq!(allowed, [false, true, true, false]);
+    }
 }

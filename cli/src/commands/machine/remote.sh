@@ -158,7 +158,6 @@ check_host() {
   case $status in
     0) echo "$said" ;;
     1) printf '%s\nunfit\n' "$said" ;;
-    2) ;; # a daemon without this command
     *) printf '%s\n' "$said" "warning: 'shoald check-host' did not finish (status $status); run it there as root" ;;
   esac
 }

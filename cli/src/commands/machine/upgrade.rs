@@ -136,7 +136,7 @@ async fn upgrade(
         cluster.remember(node, remote)?;
     }
 
-    let package = host.stage(packages, cluster.level).await?;
+    let package = host.stage(packages, Some(cluster.level)).await?;
     let unlock_key: Option<Value> = match cluster.swarm.spec.encryption_config.auto_lock_managers {
         Some(true) if node.manager_status.is_some() => Some(client.get("/swarm/unlockkey").await?),
         _ => None,
@@ -336,9 +336,6 @@ mod tests {
         assert_eq!(regression(&before, &older, "a"), None);
         let other = with("port/a/80", "port 80");
         assert_eq!(regression(&before, &other, "a").unwrap(), "port 80");
-        let without_keys = status("", json!({"Warnings": ["an old copy"]}));
-        assert_eq!(regression(&without_keys, &older, "a"), None);
-        assert_eq!(regression(&before, &without_keys, "a"), None);
     }
 
     #[test]
@@ -364,7 +361,10 @@ mod tests {
             (status("", json!({"Leases": [{}]})), "leases", false),
             (status("", json!({"Agree": false})), "not in sync", true),
             (
-                status("", json!({"Warnings": ["port 80"]})),
+                status(
+                    "",
+                    json!({"Problems": [{"Key": "port/a/80", "Message": "port 80"}]}),
+                ),
                 "port 80",
                 true,
             ),

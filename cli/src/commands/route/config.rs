@@ -1,11 +1,9 @@
 //! The command `shoal route config`.
 
 use clap::builder::BoolishValueParser;
-use shoal_protocol::Level;
-use shoal_protocol::docker_api::{Swarm, Upgrade};
+use shoal_protocol::docker_api::Swarm;
 use shoal_protocol::http::HttpSettings;
 
-use super::ls;
 use crate::client::Client;
 use crate::error::CliError;
 use crate::flags::optional::set;
@@ -50,19 +48,9 @@ pub(crate) struct ConfigArgs {
 
 /// Changes the given settings, and prints all settings.
 pub(super) async fn run(client: &Client, args: ConfigArgs) -> Result<(), CliError> {
-    // Fail early on an older daemon, which would accept the update and drop the settings.
-    ls::fetch(client).await?;
-
     let mut swarm: Swarm = client.get("/swarm").await?;
     let before = swarm.spec.http.take().unwrap_or_default();
     let settings = args.apply(before.clone())?;
-    if settings.ignore_forwarded_host {
-        let upgrade: Upgrade = client.get("/shoal/upgrade").await?;
-        let level = Level::from_version(&upgrade.level).unwrap_or(Level::CURRENT);
-        level
-            .require(Level::RELEASES, "--ignore-forwarded-host")
-            .map_err(|error| CliError::Failed(error.to_string()))?;
-    }
 
     if settings != before {
         swarm.spec.http = Some(settings.clone());

@@ -17,7 +17,6 @@ use tokio::time::timeout;
 use super::ls::{self, SUMMARY_MAX};
 use crate::client::Client;
 use crate::error::CliError;
-use crate::output::is_for_people;
 use crate::progress::{Clock, through_outage};
 use crate::table::printable;
 
@@ -60,13 +59,12 @@ impl Baseline {
                 Ok(result) if failure(&result).is_none() => {
                     baseline.statuses.insert(name, result.status);
                 }
-                // An older daemon checks no routes.
-                Err(error) if !error.is_unknown_route() => {
+                Err(error) => {
                     return Err(CliError::Failed(format!(
                         "nothing was changed, as route {name} could not be checked: {error}"
                     )));
                 }
-                Ok(_) | Err(_) => {}
+                Ok(_) => {}
             }
         }
         baseline.is_working = !baseline.statuses.is_empty();
@@ -164,13 +162,10 @@ pub(crate) async fn print(
         return;
     }
 
-    // An older daemon has no routes.
+    // The result of the deployment does not depend on this list.
     let mut all = ls::fetch(client).await.unwrap_or_default();
     all.retain(|status| routes.iter().any(|route| route.service == status.service));
     if !is_quiet {
-        if !is_for_people() {
-            eprint!("{}", ls::summary(&all));
-        }
         ls::warn(&all);
     }
 

@@ -71,12 +71,7 @@ async fn read(
         escape(&cursors.join(","))
     );
 
-    match client.get(&path).await {
-        Err(error) if error.is_not_found() => {
-            Err(error.with("The request log needs shoal 0.7 on the nodes."))
-        }
-        nodes => nodes,
-    }
+    client.get(&path).await
 }
 
 /// Says whose requests are missing, once for as long as the cause lasts.

@@ -122,7 +122,7 @@ async fn of_services(
         return Vec::new();
     }
 
-    // An older daemon has no routes.
+    // The result of the command does not depend on this list.
     let mut routes = fetch(client).await.unwrap_or_default();
     routes.retain(|route| routed.iter().any(|spec| spec.name == route.service));
     routes

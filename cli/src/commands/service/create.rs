@@ -9,7 +9,7 @@ use shoal_protocol::spec::{
 };
 
 use crate::client::Client;
-use crate::commands::service::{WaitArgs, check_replicas, check_schedule};
+use crate::commands::service::{WaitArgs, check_replicas};
 use crate::commands::volume::estimate_pause;
 use crate::error::CliError;
 use crate::flags::container::NewSettingArgs;
@@ -114,7 +114,6 @@ pub(crate) async fn run(client: &Client, args: CreateArgs) -> Result<(), CliErro
     let attachments = networks::resolve(client, &args.network).await?;
 
     let mut spec = build(args)?;
-    check_schedule(client, &spec, None).await?;
     check_replicas(client, &spec, None).await?;
     let template = &mut spec.task_template;
     networks::change(&mut template.networks, &[], attachments)?;

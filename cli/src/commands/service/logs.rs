@@ -216,10 +216,7 @@ async fn read_source(
             Some(until) => time::api_seconds(until),
             None => "0".to_owned(),
         };
-        match read(client, &format!("/shoal{path}&until={until}"), items).await {
-            Err(error) if error.is_unknown_route() => Ok(()),
-            result => result,
-        }
+        read(client, &format!("/shoal{path}&until={until}"), items).await
     } else {
         Ok(())
     };

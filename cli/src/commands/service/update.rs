@@ -6,7 +6,7 @@ use shoal_protocol::spec::{PortConfig, ServiceSpec};
 use shoal_protocol::text::words::{self, Dialect};
 
 use crate::client::{Client, escape};
-use crate::commands::service::{WaitArgs, check_replicas, check_schedule};
+use crate::commands::service::{WaitArgs, check_replicas};
 use crate::commands::volume::estimate_pause;
 use crate::error::CliError;
 use crate::flags::container::ChangedSettingArgs;
@@ -127,7 +127,6 @@ pub(crate) async fn run(client: &Client, args: UpdateArgs) -> Result<(), CliErro
     let mut spec = service.spec.clone();
     change_references(client, &mut spec, &args).await?;
     change(&mut spec, &args)?;
-    check_schedule(client, &spec, Some(&service.spec)).await?;
     check_replicas(client, &spec, Some(&service.spec)).await?;
 
     let has_other_flags = spec != service.spec

@@ -238,7 +238,7 @@ mod tests {
                 Err("a standby cannot copy"),
             ),
         ] {
-            let mut fixture = Fixture::upgraded();
+            let mut fixture = Fixture::new();
             match (fixture.plan(&file(&keys)), want) {
                 (Ok(plan), Ok(count)) => {
                     fixture.apply(&plan);

@@ -1,13 +1,13 @@
 //! Executes a plan, or prints it for `--dry-run`.
 //!
-//! The client creates what the services need, and then submits their release. Only a cluster that cannot store the release
-//! leaves it to the client's own driver.
+//! The client creates what the services need, and then submits their release. Only a release that is too large to store
+//! is left to the client's own driver.
 
 use std::cell::Cell;
 use std::time::Duration;
 
+use shoal_protocol::Kind;
 use shoal_protocol::text::units::{Nanos, UnitError};
-use shoal_protocol::{Kind, Level};
 
 use super::build::Images;
 use super::cluster::Cluster;
@@ -20,12 +20,11 @@ use crate::client::Client;
 use crate::commands::route::deployed::Baseline;
 use crate::commands::volume;
 use crate::error::CliError;
-use crate::output::{is_for_people, warn};
+use crate::output::warn;
 
 mod cleanup;
 mod driver;
 mod handover;
-mod legacy_handover;
 mod objects;
 mod release_plan;
 mod services;
@@ -113,15 +112,8 @@ pub(super) struct Executor<'a> {
 impl Executor<'_> {
     /// Executes the plan. Returns a receipt if the cluster has taken its release over.
     pub(super) async fn run(&self, images: Images) -> Result<Option<Receipt>, CliError> {
-        if self.args.skip_checks {
-            let level = self.cluster.level.unwrap_or(Level::FIRST);
-            level
-                .require(Level::RELEASES, "--skip-checks")
-                .map_err(|error| CliError::Failed(error.to_string()))?;
-        }
-
         warn(&self.plan.warnings);
-        let lines = [images.describe(), self.plan.describe(is_for_people())].concat();
+        let lines = [images.describe(), self.plan.describe()].concat();
         if lines.is_empty() {
             print_line("nothing to change")?;
         }
@@ -160,14 +152,9 @@ impl Executor<'_> {
         result.map(|()| None)
     }
 
-    /// Returns true if the cluster carries out the release.
-    fn is_submitted(&self) -> bool {
-        self.cluster.has_level(Level::STORED_RELEASES)
-    }
-
     /// Returns true if the release is judged by its routes, and undone if it fails.
     fn is_checked(&self) -> bool {
-        !self.args.skip_checks && (self.is_submitted() || !self.args.detach)
+        !self.args.skip_checks
     }
 
     /// Returns what the routes have to do after the changes.
@@ -213,13 +200,12 @@ impl Executor<'_> {
             volume::estimate_pause(self.client, &step.spec, before).await;
         }
         let plan = self.release_plan(baseline, &ids).await?;
-        if self.is_submitted() {
-            if let Some(receipt) = self.submit(&plan, revision).await? {
-                return Ok(Made::Submitted(receipt));
-            }
-            warn(&["This release is too large for the cluster to store, so it needs this client until it ends".to_owned()]);
-            self.lock.begin_writing().await?;
+        if let Some(receipt) = self.submit(&plan, revision).await? {
+            return Ok(Made::Submitted(receipt));
         }
+
+        warn(&["This release is too large for the cluster to store, so it needs this client until it ends".to_owned()]);
+        self.lock.begin_writing().await?;
         driver::run(self, plan).await
     }
 }
@@ -236,7 +222,7 @@ enum Made {
 async fn check_volumes(client: &Client, plan: &Plan, before: &Cluster) -> Result<(), CliError> {
     let mut names = plan.services.iter().map(|step| &step.spec.name);
     let had_volumes = names.any(|name| before.volumes_mounted_by(name).next().is_some());
-    if !plan.is_reviewed || !had_volumes {
+    if !had_volumes {
         return Ok(());
     }
 

@@ -11,7 +11,6 @@ use std::path::Path;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use shoal_compose::{NAMESPACE_LABEL, Stack};
-use shoal_protocol::Level;
 use shoal_protocol::docker_api::{FileBody, NodeChoice, NodeRequest};
 use shoal_protocol::object::{TEMPLATE_DRIVER, Templating};
 use shoal_protocol::spec::mount::{MountKind, TmpfsOptions, VolumeOptions, clean_path};
@@ -94,8 +93,8 @@ impl Translation {
         cluster: &Cluster,
     ) -> Result<(), BindError> {
         let mut placed: Vec<(String, String)> = Vec::new();
-        for (index, group) in std::mem::take(&mut self.groups).into_iter().enumerate() {
-            placed.extend(group.pin(stack, choices.get(index))?);
+        for (group, choice) in std::mem::take(&mut self.groups).into_iter().zip(choices) {
+            placed.extend(group.pin(stack, choice)?);
         }
 
         for new in &mut self.created {
@@ -127,7 +126,7 @@ pub(super) struct NewStorage {
 }
 
 /// Collects the sources of a stack's bind mounts, and reads their content on this machine.
-pub(super) fn read_sources(stack: &Stack, cluster: &Cluster) -> Sources {
+pub(super) fn read_sources(stack: &Stack) -> Sources {
     let mut sources = source::sources(stack);
     let paths: Vec<String> = sources.keys().cloned().collect();
     let excluded = paths.iter().map(String::as_str).collect();
@@ -145,28 +144,20 @@ pub(super) fn read_sources(stack: &Stack, cluster: &Cluster) -> Sources {
         }
     }
 
-    // Below this level, some nodes cannot unpack archives.
-    if !cluster.has_level(Level::SENT_FILES) {
-        return sources;
-    }
-
     for path in &paths {
-        if sources[path].local.is_err() {
-            continue;
-        }
-        let packed = archive::pack(&sources[path], &sources).map_err(|error| error.to_string());
+        let packed = match &sources[path].local {
+            Ok(_) => archive::pack(&sources[path], &sources).map_err(|error| error.to_string()),
+            Err(cause) => Err(cause.clone()),
+        };
         let groups = match &packed {
-            Ok(whole)
-                if whole.len() > archive::UNGROUPED_BYTES_MAX
-                    && cluster.has_level(Level::RELEASES) =>
-            {
+            Ok(whole) if whole.len() > archive::UNGROUPED_BYTES_MAX => {
                 archive::pack_groups(&sources[path], &sources).unwrap_or_default()
             }
             Ok(_) | Err(_) => Vec::new(),
         };
 
         if let Some(source) = sources.get_mut(path) {
-            source.archive = Some(packed);
+            source.archive = packed;
             source.groups = groups;
         }
     }

@@ -6,13 +6,14 @@ use serde_json::{Value, json};
 use shoal_compose::Stack;
 use shoal_protocol::docker_api::{
     File, KnownVolume, Network, Node, NodeChoice, NodePaths, NodeRequest, NodeVolumes, PathStatus,
-    PlanRequest, PlanReview, ReleaseStatus, Service, ServiceState, Task, Upgrade,
+    PlanRequest, PlanReview, ReleaseStatus, Service, ServiceState, Task,
 };
 use shoal_protocol::spec::ServiceSpec;
 use shoal_protocol::{Kind, Level, TaskState};
 
 use super::{belongs, of_stack, releases};
 use crate::client::{Client, escape};
+use crate::commands::cluster::upgrade;
 use crate::commands::tasks::slot_name;
 use crate::error::CliError;
 use crate::filter::{Filter, query};
@@ -32,15 +33,12 @@ pub(super) struct Cluster {
     pub(super) states: BTreeMap<String, ServiceState>,
     /// The last releases of the stack that the cluster has carried out, the oldest first.
     pub(super) releases: Vec<ReleaseStatus>,
-    /// True if the daemon is older than the label of migrations.
-    pub(super) is_daemon_older: bool,
     /// The networks that span the cluster, by name.
     pub(super) networks: BTreeMap<String, Network>,
     /// All secrets, and the configs that the stack owns or names, by kind and name.
     pub(super) files: BTreeMap<(Kind, String), File>,
     pub(super) nodes: Vec<Node>,
-    /// `None` if the daemon does not report it.
-    pub(super) level: Option<Level>,
+    pub(super) level: Level,
     /// The IDs of the nodes that have each volume, including nodes that are down or removed.
     pub(super) volumes: BTreeMap<String, BTreeSet<String>>,
     /// The volumes that the cluster has on record.
@@ -64,11 +62,11 @@ pub(super) struct Cluster {
 impl Cluster {
     /// Reads services, networks, nodes and secrets, and the tasks and configs of a stack.
     pub(super) async fn read(client: &Client, stack: &str) -> Result<Self, CliError> {
+        let level = upgrade::read_level(client).await?;
         let own = query(&[of_stack(stack)]);
         let services: Vec<Service> = client.get("/services?resolvedImages=true").await?;
         let mut networks: Vec<Network> = client.get("/networks").await?;
         networks.retain(|network| network.scope == "swarm");
-        let upgrade: Upgrade = or_default_if_unsupported(client.get("/shoal/upgrade").await)?;
 
         let mut cluster = Self {
             services: services
@@ -80,8 +78,8 @@ impl Cluster {
                 .map(|network| (network.name.clone(), network))
                 .collect(),
             nodes: client.get("/nodes").await?,
-            level: Level::from_version(&upgrade.level),
-            known_volumes: or_default_if_unsupported(client.get("/shoal/data").await)?,
+            level,
+            known_volumes: client.get("/shoal/data").await?,
             ..Self::default()
         };
 
@@ -97,7 +95,6 @@ impl Cluster {
         for state in observer.read().await?.services {
             cluster.states.insert(state.spec.name.clone(), state);
         }
-        cluster.is_daemon_older = observer.is_daemon_older();
 
         cluster.read_files(client, Kind::Secret, "").await?;
         cluster.read_files(client, Kind::Config, &own).await?;
@@ -164,8 +161,7 @@ impl Cluster {
 
     /// Asks the nodes which volumes they have.
     pub(super) async fn read_volumes(&mut self, client: &Client) -> Result<(), CliError> {
-        let nodes: Vec<NodeVolumes> =
-            or_default_if_unsupported(client.get("/shoal/volumes").await)?;
+        let nodes: Vec<NodeVolumes> = client.get("/shoal/volumes").await?;
         self.set_volumes(&nodes);
         Ok(())
     }
@@ -197,8 +193,8 @@ impl Cluster {
     ) -> Result<(), CliError> {
         for paths in paths.chunks(NodePaths::PATHS_MAX) {
             let query = escape(&json!(paths).to_string());
-            let response = client.get(&format!("/shoal/paths?paths={query}")).await;
-            for node in or_default_if_unsupported::<Vec<NodePaths>>(response)? {
+            let nodes: Vec<NodePaths> = client.get(&format!("/shoal/paths?paths={query}")).await?;
+            for node in nodes {
                 self.paths.entry(node.id).or_default().extend(node.paths);
             }
         }
@@ -227,11 +223,6 @@ impl Cluster {
             self.eligible.insert(spec.name.clone(), choice.eligible);
         }
         Ok(())
-    }
-
-    /// Returns true if the cluster is known to have reached a level.
-    pub(super) fn has_level(&self, level: Level) -> bool {
-        self.level >= Some(level)
     }
 
     /// Returns the volumes that a deployed service mounts.
@@ -298,29 +289,15 @@ impl Cluster {
 
     /// Returns the nodes on which a service may run, whether they are up or not.
     pub(super) fn eligible_nodes(&self, spec: &ServiceSpec) -> Vec<&Node> {
-        if let Some(ids) = self.eligible.get(&spec.name) {
-            return self
-                .nodes
-                .iter()
-                .filter(|node| ids.contains(&node.id))
-                .collect();
-        }
-
-        // A daemon before 0.5 does not report eligible nodes.
-        let constraints = spec.task_template.placement.constraints.iter();
-        let constraints: Vec<_> = constraints.filter_map(|text| text.parse().ok()).collect();
-        self.nodes
-            .iter()
-            .filter(|node| {
-                constraints
-                    .iter()
-                    .all(|constraint| node.satisfies(constraint))
-            })
+        let ids = self.eligible.get(&spec.name);
+        let nodes = self.nodes.iter();
+        nodes
+            .filter(|node| ids.is_none_or(|ids| ids.contains(&node.id)))
             .collect()
     }
 }
 
-/// Asks the scheduler for nodes. The result is empty for a daemon before 0.5.
+/// Asks the scheduler for nodes.
 pub(super) async fn choose_nodes(
     client: &Client,
     requests: &[NodeRequest],
@@ -328,24 +305,10 @@ pub(super) async fn choose_nodes(
     if requests.is_empty() {
         return Ok(Vec::new());
     }
-    or_default_if_unsupported(client.post("/shoal/plan/nodes", &requests).await)
+    client.post("/shoal/plan/nodes", &requests).await
 }
 
-/// Asks the daemon to check the writes of a deployment without making them; `None` for a daemon before 0.5.
-pub(super) async fn review(
-    client: &Client,
-    request: &PlanRequest,
-) -> Result<Option<PlanReview>, CliError> {
-    let response = client.post("/shoal/plan", request).await;
-    or_default_if_unsupported(response.map(Some))
-}
-
-/// Treats a route that an older daemon lacks as one with an empty response.
-fn or_default_if_unsupported<T: Default>(response: Result<T, CliError>) -> Result<T, CliError> {
-    match response {
-        Err(CliError::Daemon {
-            status: 404 | 501, ..
-        }) => Ok(T::default()),
-        response => response,
-    }
+/// Asks the daemon to check the writes of a deployment without making them.
+pub(super) async fn review(client: &Client, request: &PlanRequest) -> Result<PlanReview, CliError> {
+    client.post("/shoal/plan", request).await
 }

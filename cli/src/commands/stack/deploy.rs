@@ -1,7 +1,6 @@
 //! The command `shoal stack deploy`: reads the Compose files and the cluster, makes a plan, and executes it.
 
 use shoal_compose::Stack;
-use shoal_protocol::Level;
 use shoal_protocol::docker_api::Service;
 
 use super::apply::{ApplyArgs, Executor, Submitted};
@@ -20,7 +19,6 @@ use super::{
 use crate::client::Client;
 use crate::error::CliError;
 use crate::filter::query;
-use crate::output::warn;
 use crate::registry::Resolver;
 
 /// Flags of `stack deploy`.
@@ -245,17 +243,8 @@ async fn pin_images(
         )
         .await?;
 
-        match pinned.denial {
-            // Only newer daemons can try a stored login, which may well work.
-            Some(denial)
-                if running.is_some()
-                    && !cluster.has_level(Level::RELEASES)
-                    && !args.apply.with_registry_auth =>
-            {
-                warn(&[denial])
-            }
-            Some(denial) => return Err(CliError::Failed(denial)),
-            None => {}
+        if let Some(denial) = pinned.denial {
+            return Err(CliError::Failed(denial));
         }
         if pinned.keeps_login {
             cluster.kept_logins.insert(spec.name.clone());
@@ -276,10 +265,7 @@ async fn make_plan(
 ) -> Result<Plan, CliError> {
     loop {
         let mut plan = draft_plan(client, stack.clone(), options, cluster).await?;
-        let Some(response) = cluster::review(client, &review::request(&plan, cluster)).await?
-        else {
-            return Ok(plan);
-        };
+        let response = cluster::review(client, &review::request(&plan, cluster)).await?;
 
         // A file of an old revision cannot be reused if it has to make room for others. Each round rules one out.
         let dropped = &response.dropped_files;
@@ -306,7 +292,7 @@ async fn draft_plan(
     let volume_remarks = anonymous_volumes::name(&mut stack, cluster)
         .map_err(|error| CliError::Failed(error.to_string()))?;
 
-    let mut sources = binds::read_sources(&stack, cluster);
+    let mut sources = binds::read_sources(&stack);
     for source in sources
         .values_mut()
         .filter(|source| !source.groups.is_empty())

@@ -15,7 +15,6 @@ use crate::client::{Client, escape};
 use crate::commands::tasks::{image_name, slot_name};
 use crate::error::CliError;
 use crate::filter::{Filter, query};
-use crate::output::is_for_people;
 
 mod trace;
 
@@ -76,7 +75,7 @@ impl Explanation {
                 explanation.rolled_back.push(name.to_owned());
                 returns = true;
             }
-            let plain = in_plain_words(name, failure, returns).filter(|_| is_for_people());
+            let plain = in_plain_words(name, failure, returns);
             // Docker's message names no cause for an exit with 0.
             let reason = match failure.blame() {
                 Some((_, "")) => format!("{cause}: it exited with 0"),

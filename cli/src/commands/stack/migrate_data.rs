@@ -118,7 +118,9 @@ pub(super) async fn copy(client: &Client, copy: &DataCopy, quiet: bool) -> Resul
 /// Describes each volume with data that a service has left without the plan announcing it. The plan cannot know which
 /// volumes a new image declares.
 pub(super) fn unannounced(plan: &Plan, before: &Cluster, after: &[KnownVolume]) -> Vec<String> {
-    let announced = [plan.warnings.clone(), plan.describe(false)].concat();
+    let mut announced = [plan.warnings.clone(), plan.describe()].concat();
+    let changes = plan.services.iter().flat_map(|step| &step.changes);
+    announced.extend(changes.map(ToString::to_string));
     let mut warnings = Vec::new();
     for volume in after.iter().filter(|volume| keeper(&volume.name).is_some()) {
         let place = describe(volume);

@@ -16,7 +16,7 @@ use crate::client::Client;
 use crate::commands::cluster::node_loss;
 use crate::commands::route::deployed;
 use crate::error::CliError;
-use crate::output::{is_for_people, print, warn};
+use crate::output::{print, warn};
 use crate::progress::{self, Display};
 use crate::table::printable;
 
@@ -48,12 +48,7 @@ impl Narrator {
 
     pub(super) fn of_plan(plan: &Plan, is_quiet: bool) -> Self {
         let steps = plan.services.iter();
-        let changes = steps.map(|step| {
-            (
-                step.spec.name.clone(),
-                terms::describe(&step.changes, is_for_people()),
-            )
-        });
+        let changes = steps.map(|step| (step.spec.name.clone(), terms::describe(&step.changes)));
         Self {
             changes: changes.collect(),
             ..Self::new(&plan.stack, is_quiet)
@@ -168,7 +163,6 @@ impl Narrator {
     fn tell_write(&self, name: &str, id: Option<&str>) -> Result<(), CliError> {
         match id {
             None => print_line(&format!("Creating service {name}"))?,
-            Some(_) if is_for_people() => print_line(&format!("Updating service {name}"))?,
             Some(id) => print_line(&format!("Updating service {name} (id: {id})"))?,
         }
 

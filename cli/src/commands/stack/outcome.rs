@@ -2,10 +2,9 @@
 //! saw the end. Pure.
 
 use serde::{Deserialize, Serialize};
-use shoal_protocol::Level;
 use shoal_protocol::docker_api::ServiceState;
 use shoal_release::slots::{Slots, is_done};
-use shoal_release::{Intent, Route, Status};
+use shoal_release::{Intent, Status};
 
 use super::cluster::Cluster;
 use super::plan::{Action, Plan, diff};
@@ -63,7 +62,7 @@ pub(super) struct Expected {
     version: String,
     is_rollback: bool,
     runs_once: bool,
-    /// True if the services alone show no success: routes are checked, services are pruned, or the result is stored.
+    /// True if the services alone show no success. Only entries that versions before 0.7 have stored may lack that.
     needs_client: bool,
 }
 
@@ -91,13 +90,6 @@ enum State {
 /// Returns the changes of a plan.
 pub(super) fn expected(plan: &Plan, cluster: &Cluster) -> Vec<Expected> {
     let mut expected = Vec::new();
-    // The cluster judges the route of a guarded site, but not the route in front of a backend.
-    let has_front = !plan.release.sites.is_empty()
-        && plan.services.iter().any(|step| {
-            step.action != Action::Keep
-                && step.spec.is_guarded()
-                && Route::of(&step.spec).is_empty()
-        });
     for step in plan
         .services
         .iter()
@@ -110,9 +102,7 @@ pub(super) fn expected(plan: &Plan, cluster: &Cluster) -> Vec<Expected> {
             version: diff::version_of(&step.spec.task_template.container_spec),
             is_rollback: step.action == Action::Rollback,
             runs_once: step.is_one_shot || step.spec.mode.is_job(),
-            needs_client: has_front
-                || !plan.pruned.is_empty()
-                || cluster.has_level(Level::STORED_RELEASES),
+            needs_client: true,
         });
     }
     expected

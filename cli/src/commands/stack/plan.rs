@@ -44,8 +44,6 @@ pub(super) struct Plan {
     pub(super) warnings: Vec<String>,
     /// How the file was interpreted, where that leads to a change.
     pub(super) notes: Vec<String>,
-    /// True once the daemon has checked the plan, and its warnings are among those above.
-    pub(super) is_reviewed: bool,
     pub(super) question: review::Question,
     /// Names of the services whose replicas begin to share their volumes, although no label in the file says so.
     pub(super) implied_sharing: BTreeSet<String>,
@@ -173,8 +171,8 @@ impl Plan {
         lines
     }
 
-    /// Returns a line for each note and each change. `is_for_people` chooses Compose's terms over those of the API.
-    pub(super) fn describe(&self, is_for_people: bool) -> Vec<String> {
+    /// Returns a line for each note and each change.
+    pub(super) fn describe(&self) -> Vec<String> {
         let mut lines = self.describe_notes();
         for new in &self.networks {
             lines.push(format!("create network {}", new.name));
@@ -190,7 +188,7 @@ impl Plan {
         }
 
         for step in &self.services {
-            lines.extend(describe_step(step, is_for_people));
+            lines.extend(describe_step(step));
         }
 
         for removal in self.pruned.iter().chain(&self.unused_files) {
@@ -200,7 +198,7 @@ impl Plan {
     }
 }
 
-fn describe_step(step: &ServiceStep, is_for_people: bool) -> Vec<String> {
+fn describe_step(step: &ServiceStep) -> Vec<String> {
     let name = &step.spec.name;
     let mut lines = Vec::new();
     for old in &step.handover.stops {
@@ -222,7 +220,7 @@ fn describe_step(step: &ServiceStep, is_for_people: bool) -> Vec<String> {
             step.spec.task_template.container_spec.image
         ));
     }
-    for change in terms::describe(&step.changes, is_for_people) {
+    for change in terms::describe(&step.changes) {
         lines.push(format!("update service {name}: {change}"));
     }
     lines

@@ -18,12 +18,10 @@ pub(super) fn path(stack: &str) -> String {
     format!("/shoal/stacks/{}/releases", escape(stack))
 }
 
-/// Returns the last releases of a stack. A daemon before 0.7 has none.
+/// Returns the last releases of a stack.
 pub(super) async fn read(client: &Client, stack: &str) -> Result<StackReleases, CliError> {
-    match client.get_text(&path(stack)).await {
-        Err(error) if error.is_unknown_route() => Ok(StackReleases::default()),
-        response => serde_json::from_str(&response?).map_err(decode_error),
-    }
+    let response = client.get_text(&path(stack)).await?;
+    serde_json::from_str(&response).map_err(decode_error)
 }
 
 /// Returns the details of the last release; `None` if only a newer client can read them.

@@ -6,11 +6,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_compose::{Stack, StackService};
+use shoal_protocol::ServiceId;
 use shoal_protocol::docker_api::Service;
 use shoal_protocol::spec::image_volumes::{DATA_OF, Owner, keeper, name_for_target};
 use shoal_protocol::spec::mount::{MountKind, clean_path};
 use shoal_protocol::spec::{Mount, ServiceSpec};
-use shoal_protocol::{Level, ServiceId};
 
 use super::cluster::Cluster;
 
@@ -44,10 +44,9 @@ pub(super) fn owner(spec: &ServiceSpec, cluster: &Cluster) -> Owner {
 
 /// Returns true if a deployed service has volumes for its image that another service can inherit.
 pub(super) fn has_image_volumes(name: &str, cluster: &Cluster) -> bool {
-    cluster.has_level(Level::MOUNTED_DATA)
-        && cluster
-            .volumes_mounted_by(name)
-            .any(|volume| keeper(&volume.name).is_some())
+    cluster
+        .volumes_mounted_by(name)
+        .any(|volume| keeper(&volume.name).is_some())
 }
 
 /// Gives each service the owner of its volumes. With `inherits`, a renamed service takes over those of its former name.
@@ -57,9 +56,6 @@ pub(super) fn label(stack: &mut Stack, cluster: &Cluster, inherits: bool) -> Ren
         former: find_pairs(stack, cluster),
         ..Renames::default()
     };
-    if !cluster.has_level(Level::MOUNTED_DATA) {
-        return renames;
-    }
 
     for spec in stack.services.iter_mut().map(|service| &mut service.spec) {
         let former = renames

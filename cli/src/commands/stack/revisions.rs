@@ -190,7 +190,7 @@ mod tests {
 
     #[test]
     fn a_revision_returns_with_its_files_but_not_with_a_replaced_secret() {
-        let mut fixture = Fixture::upgraded();
+        let mut fixture = Fixture::new();
         for version in 1..=4 {
             deploy(&mut fixture, version);
         }
@@ -214,7 +214,7 @@ mod tests {
 
     #[test]
     fn only_the_last_revisions_are_kept_and_a_refusal_names_them() {
-        let mut fixture = Fixture::upgraded();
+        let mut fixture = Fixture::new();
         for version in 1..=13 {
             deploy(&mut fixture, version);
         }

@@ -129,8 +129,7 @@ async fn make_plan(
         .await?;
 
     let mut plan = plan::rollback::plan(stack, record, cluster)?;
-    if let Some(response) = cluster::review(client, &review::request(&plan, cluster)).await? {
-        review::apply(&mut plan, response, false, cluster)?;
-    }
+    let response = cluster::review(client, &review::request(&plan, cluster)).await?;
+    review::apply(&mut plan, response, false, cluster)?;
     Ok(plan)
 }

@@ -165,7 +165,7 @@ mod tests {
 
     #[test]
     fn a_service_is_deployed_with_its_migrations_and_nothing_else() {
-        let mut fixture = Fixture::upgraded();
+        let mut fixture = Fixture::new();
         fixture.options.prunes = false;
         fixture.write("conf", "1");
         let stack = fixture.load(&file(1));

@@ -7,6 +7,8 @@ use serde_json::json;
 use shoal_compose::Stack;
 use shoal_protocol::docker_api::{File, FileBody, Network, NodeChoice, PathStatus};
 use shoal_protocol::json::read_value;
+use shoal_protocol::labels::table::{IMPLIED_ORDER, IMPLIED_PARALLELISM, UPDATE};
+use shoal_protocol::spec::ServiceSpec;
 use shoal_protocol::{Kind, Level};
 
 use super::cluster::Cluster;
@@ -33,7 +35,7 @@ pub(super) struct Fixture {
     /// The nodes that answer.
     pub(super) up: Vec<&'static str>,
     pub(super) options: Options,
-    /// The scheduler's answers.
+    /// The scheduler's answers. Without one, it chooses the first candidate.
     pub(super) choices: Vec<NodeChoice>,
 }
 
@@ -46,6 +48,7 @@ impl Fixture {
         };
         let cluster = Cluster {
             nodes: read_value(json!([node("n1"), node("n2")])).unwrap(),
+            level: Level::CURRENT,
             ..Cluster::default()
         };
         Self {
@@ -59,13 +62,6 @@ impl Fixture {
             },
             choices: Vec::new(),
         }
-    }
-
-    /// Returns a fixture whose nodes all have this version.
-    pub(super) fn upgraded() -> Self {
-        let mut fixture = Self::new();
-        fixture.cluster.level = Some(Level::CURRENT);
-        fixture
     }
 
     pub(super) fn path(&self, name: &str) -> String {
@@ -94,6 +90,9 @@ impl Fixture {
     /// Plans a deployment.
     pub(super) fn plan(&mut self, file: &str) -> Result<Plan, String> {
         let mut stack = self.load(file);
+        for service in &stack.services {
+            self.find_eligible(&service.spec);
+        }
         discovery::label(&mut stack, &self.cluster);
         let renames = renames::label(
             &mut stack,
@@ -102,7 +101,7 @@ impl Fixture {
         );
         let volume_remarks = anonymous_volumes::name(&mut stack, &self.cluster)
             .map_err(|error| error.to_string())?;
-        let sources = binds::read_sources(&stack, &self.cluster);
+        let sources = binds::read_sources(&stack);
         self.cluster.paths.clear();
         for path in binds::host_paths(&stack, &sources, &self.cluster) {
             for node in self.up.iter().map(ToString::to_string) {
@@ -120,8 +119,21 @@ impl Fixture {
         }
         let mut binds = binds::translate(&mut stack, &sources, &self.cluster)
             .map_err(|error| error.to_string())?;
+        let mut choices = self.choices.clone();
+        for request in binds.node_requests(&stack).into_iter().skip(choices.len()) {
+            let node = request
+                .candidates
+                .concat()
+                .into_iter()
+                .next()
+                .unwrap_or_default();
+            choices.push(NodeChoice {
+                node,
+                ..NodeChoice::default()
+            });
+        }
         binds
-            .place(&mut stack, &self.choices, &self.cluster)
+            .place(&mut stack, &choices, &self.cluster)
             .map_err(|error| error.to_string())?;
         binds.remarks.extend(volume_remarks);
         let stored = Versions::new(&self.cluster);
@@ -136,6 +148,38 @@ impl Fixture {
             .map_err(|error| error.to_string())
     }
 
+    /// Stands in for the scheduler, by the constraints alone.
+    fn find_eligible(&mut self, spec: &ServiceSpec) {
+        let constraints = spec.task_template.placement.constraints.iter();
+        let constraints: Vec<_> = constraints.filter_map(|text| text.parse().ok()).collect();
+        let nodes = self.cluster.nodes.iter().filter(|node| {
+            constraints
+                .iter()
+                .all(|constraint| node.satisfies(constraint))
+        });
+        let ids = nodes.map(|node| node.id.clone()).collect();
+        self.cluster.eligible.insert(spec.name.clone(), ids);
+    }
+
+    /// Deploys a file without the labels and the update settings that shoal adds for its releases.
+    pub(super) fn deploy_as_docker_does(&mut self, file: &str) {
+        self.deploy(file);
+        for written in self.load(file).services {
+            let spec = &mut self
+                .cluster
+                .services
+                .get_mut(&written.spec.name)
+                .unwrap()
+                .spec;
+            spec.labels.retain(|name, _| {
+                ![UPDATE.name, IMPLIED_ORDER.name, IMPLIED_PARALLELISM.name]
+                    .contains(&name.as_str())
+            });
+            spec.update_config = written.spec.update_config;
+            spec.rollback_config = written.spec.rollback_config;
+        }
+    }
+
     /// Deploys a file with success, and returns the lines of the plan.
     pub(super) fn deploy(&mut self, file: &str) -> Vec<String> {
         let plan = self.plan(file).unwrap();
@@ -144,7 +188,7 @@ impl Fixture {
             .files
             .values_mut()
             .for_each(|file| drop(file.spec.labels.remove(rollback_record::UNFINISHED_LABEL)));
-        plan.describe(false)
+        plan.describe()
     }
 
     /// Deploys a file with success, and records that in the stack's history.

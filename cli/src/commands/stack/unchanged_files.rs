@@ -5,11 +5,11 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use serde_json::{Value, json};
+use serde_json::json;
 use sha2::{Digest, Sha256};
 use shoal_compose::Stack;
-use shoal_protocol::docker_api::{File, FileBody, KnownError};
-use shoal_protocol::{Kind, Level};
+use shoal_protocol::Kind;
+use shoal_protocol::docker_api::{File, FileBody};
 
 use super::cluster::Cluster;
 use super::plan::versions::{self, Versions};
@@ -37,7 +37,7 @@ pub(super) async fn find(
         // A plan reuses the newest matching version. Older ones are skipped, as each secret costs a request.
         for stored in versions.of(kind, &wanted.name).iter().rev() {
             if !cluster.dropped_files.contains(&stored.id)
-                && has_data(client, cluster, stored, wanted).await?
+                && has_data(client, stored, wanted).await?
             {
                 unchanged.push(stored.id.clone());
                 break;
@@ -65,22 +65,15 @@ pub(super) async fn are_current(
 }
 
 /// Returns true if a stored secret or config has the data of `wanted`.
-async fn has_data(
-    client: &Client,
-    cluster: &Cluster,
-    stored: &File,
-    wanted: &FileBody,
-) -> Result<bool, CliError> {
+async fn has_data(client: &Client, stored: &File, wanted: &FileBody) -> Result<bool, CliError> {
     // A config is returned with its data.
     if stored.spec.data.is_some() {
         return Ok(stored.spec.data == wanted.data);
     }
 
     match wanted.data.as_ref().map(|data| STANDARD.decode(data)) {
-        Some(Ok(data)) if cluster.has_level(Level::RELEASES) => {
-            has_digest(client, stored, &data).await
-        }
-        Some(_) | None => compare_by_update(client, stored, wanted).await,
+        Some(Ok(data)) => has_digest(client, stored, &data).await,
+        Some(Err(_)) | None => Ok(false),
     }
 }
 
@@ -91,31 +84,5 @@ async fn has_digest(client: &Client, secret: &File, data: &[u8]) -> Result<bool,
         // The deployment of another stack has just dropped it from the history.
         Err(error) if error.is_not_found() => Ok(false),
         compared => compared,
-    }
-}
-
-/// Uploads the data, as a daemon before 0.6 takes no digest. It compares the data of an update before it checks the
-/// version, so an update of version 0 reveals whether the data is equal, and never succeeds.
-async fn compare_by_update(
-    client: &Client,
-    stored: &File,
-    wanted: &FileBody,
-) -> Result<bool, CliError> {
-    let body = FileBody {
-        data: wanted.data.clone(),
-        ..stored.spec.clone()
-    };
-    let path = format!("/secrets/{}/update?version=0", escape(&stored.id));
-    let Err(error) = client.post::<_, Value>(&path, &body).await else {
-        return Ok(true);
-    };
-
-    match error.known() {
-        Some(KnownError::OutOfSequence) => Ok(true),
-        Some(KnownError::ImmutableData) => Ok(false),
-        Some(_) | None => Err(CliError::Failed(format!(
-            "failed to compare secret {}: {error}",
-            body.name
-        ))),
     }
 }

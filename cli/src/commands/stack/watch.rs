@@ -34,7 +34,7 @@ const EXIT_INTERRUPTED: u8 = 130;
 /// Flags of `stack watch`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_long_help = "Exit status: 0 if the release has succeeded, and 1 if it has failed or was superseded, or if a client before 0.7 has deployed since."
+    after_long_help = "Exit status: 0 if the release has succeeded, and 1 if it has failed or was superseded."
 )]
 pub(crate) struct WatchArgs {
     /// Suppress progress output
@@ -83,7 +83,7 @@ pub(super) async fn run(client: &Client, args: WatchArgs) -> Result<(), CliError
         .pop()
         .map_or(0, |entry| entry.revision);
 
-    // A client before 0.7 may have deployed since.
+    // A client may have carried out a later release by itself.
     let is_last = cluster
         .releases
         .iter()
@@ -95,8 +95,8 @@ pub(super) async fn run(client: &Client, args: WatchArgs) -> Result<(), CliError
         }
         Some(_) | None => {
             return Err(CliError::Failed(format!(
-                "the cluster has not carried out the last deployment of stack {stack}, which needs shoal 0.7 in the client and \
-                 a finished upgrade; see 'shoal stack history {stack}'"
+                "the cluster has not carried out the last deployment of stack {stack}, as it was too large, or made \
+                 by an earlier version; see 'shoal stack history {stack}'"
             )));
         }
     };

@@ -2,10 +2,8 @@
 
 use serde::Deserialize;
 use serde_json::json;
-use shoal_protocol::Level;
 
 use crate::client::Client;
-use crate::commands::cluster::upgrade;
 use crate::error::CliError;
 use crate::output::print;
 
@@ -72,7 +70,6 @@ pub(crate) fn warn_of_former_manager(name: &str) {
 
 /// Gives the cluster a new secret, and returns it.
 pub(crate) async fn rotate(client: &Client) -> Result<String, CliError> {
-    upgrade::require_level(client, Level::PEERS, "a cluster secret").await?;
     let response: Answer = client.post(PATH, &json!({})).await?;
     Ok(response.secret)
 }

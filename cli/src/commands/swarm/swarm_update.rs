@@ -1,6 +1,5 @@
 //! `shoal swarm update`, and the settings that it shares with `init`.
 
-use shoal_protocol::Level;
 use shoal_protocol::docker_api::Swarm;
 use shoal_protocol::spec::cluster::{ClusterSpec, Dispatcher};
 use shoal_protocol::spec::node_loss::{RESCHEDULE, WAIT};
@@ -8,7 +7,6 @@ use shoal_protocol::text::units::Nanos;
 
 use super::unlock_key;
 use crate::client::Client;
-use crate::commands::cluster::upgrade;
 use crate::error::CliError;
 use crate::flags::optional::set;
 use crate::output::print;
@@ -79,14 +77,6 @@ pub(crate) struct UpdateArgs {
 pub(crate) async fn run(client: &Client, args: UpdateArgs) -> Result<(), CliError> {
     let mut swarm: Swarm = client.get("/swarm").await?;
     args.settings.apply(&mut swarm.spec);
-
-    if args.alert_delay.is_some() || args.alert_heartbeat.is_some() || args.alert_webhook.is_some()
-    {
-        upgrade::require_level(client, Level::ALERTS, "sending alerts").await?;
-    }
-    if args.settings.provisional_tasks.is_some() {
-        upgrade::require_level(client, Level::PEERS, "running provisional tasks").await?;
-    }
 
     // The API treats 0 as "unchanged". A delay of 0 is sent as 1 ns, which it rejects, naming the valid range.
     swarm.spec.alert_delay = args.alert_delay.map_or(0, |delay| delay.0.max(1));

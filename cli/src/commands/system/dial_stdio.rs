@@ -43,7 +43,7 @@ pub(super) async fn run(client: &Client, args: DialArgs) -> Result<(), CliError>
     relay(daemon).await.map_err(relay_error)
 }
 
-/// Tells the daemon about the key. Nothing is relayed unless it confirms, as an earlier version would grant everything.
+/// Tells the daemon about the key. Nothing is relayed unless it confirms, as the connection would have all rights.
 async fn declare_key(
     daemon: &mut (impl AsyncRead + AsyncWrite + Unpin),
     args: &DialArgs,
@@ -63,7 +63,7 @@ async fn declare_key(
         return Ok(());
     }
     Err(io::Error::other(
-        "the daemon refused the key; it needs shoal 0.6, and a name of at most 64 bytes",
+        "the daemon refused the key; its name may have at most 64 bytes",
     ))
 }
 

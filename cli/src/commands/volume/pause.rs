@@ -21,7 +21,7 @@ pub(crate) async fn estimate_pause(client: &Client, spec: &ServiceSpec, old: Opt
         return;
     }
 
-    // An older daemon has no estimate, and a node may be down. `status` shows the real pause in any case.
+    // A node may be down. `status` shows the real pause in any case.
     if let Ok(Ok(estimate)) =
         tokio::time::timeout(ESTIMATE_TIMEOUT, fetch_estimate(client, spec)).await
         && estimate.busy_bytes > 0

@@ -131,8 +131,6 @@ async fn request(api: &Api, node: NodeId, path: &str) -> Result<Body, ApiError> 
     let response = api.backend.forward(node, request).await?;
     match response.status() {
         StatusCode::OK => Ok(response.into_body()),
-        // A node before version 0.4 has no archive.
-        StatusCode::NOT_FOUND => Ok(Body::empty()),
         status => Err(ApiError::new(status, read_error_message(response).await)),
     }
 }

@@ -21,7 +21,7 @@ use tracing::Instrument;
 
 use super::api_version::{ApiVersion, max_version, split_version, strip_version};
 use super::caller::{Caller, FromPeer};
-use super::{audit, read_only, session, task_privacy};
+use super::{audit, client_version, read_only, session, task_privacy};
 use crate::docker_proxy::routing::{Target, target};
 use crate::docker_proxy::{DockerProxy, overlay};
 use crate::local::images::load::LoadQuery;
@@ -175,6 +175,7 @@ fn route(
     request: &Request,
 ) -> Result<(Option<Arc<DockerProxy>>, Uri), ApiError> {
     let uri = strip_version(request.uri())?;
+    client_version::check(request.method(), request.headers())?;
     if caller.read_only {
         read_only::check(request.method(), uri.path())?;
         read_only::check_query(&uri)?;

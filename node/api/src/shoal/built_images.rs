@@ -79,8 +79,8 @@ pub(super) async fn distribute(
 
 #[derive(Debug, Deserialize)]
 pub(super) struct ImageQuery {
-    /// Selects among the images of a service. Daemons before 0.7 do not send it.
-    image: Option<String>,
+    /// Selects among the images of a service.
+    image: String,
 }
 
 /// `GET /tasks/{id}/image`: returns the archive of an image that was built or loaded, for the node of a task. A node
@@ -101,12 +101,7 @@ pub(super) async fn of_task(
 
     let mut containers = containers_for(&api, peer, &name).await?.into_iter();
     let container = containers
-        .find(|container| {
-            query
-                .image
-                .as_ref()
-                .is_none_or(|image| *image == container.image)
-        })
+        .find(|container| container.image == query.image)
         .ok_or_else(forbidden)?;
     let image = match find_loaded(&api, &container).await? {
         Some(loaded) if api.backend.shares_images() => loaded,

@@ -5,7 +5,6 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::State;
 use serde_json::{Value, json};
-use shoal_protocol::Level;
 use shoal_protocol::credentials::token::Role;
 use tokio::time::{Instant, sleep};
 
@@ -54,7 +53,6 @@ async fn replace(api: &Api) -> Result<(), ApiError> {
     let (Role::Manager, Some(cluster)) = (snapshot.role, snapshot.cluster) else {
         return Err(ApiError::not_manager());
     };
-    snapshot.level.require(Level::PEERS, "a cluster secret")?;
 
     let change = ClusterUpdate {
         tokens: vec![Role::Manager],

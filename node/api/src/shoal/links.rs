@@ -1,7 +1,6 @@
 //! `GET /shoal/links`: the links of each node, with their paths, round-trip times and packet loss.
 
 use axum::extract::State;
-use axum::http::StatusCode;
 use axum::{Extension, Json};
 use futures::{StreamExt, stream};
 use shoal_protocol::docker_api::NodeLinks;
@@ -41,9 +40,6 @@ async fn links_of(api: &Api, node: NodeView, is_me: bool) -> NodeLinks {
         Ok(NodeLinks { links, error, .. }) => {
             entry.links = links;
             entry.error = error;
-        }
-        Err(error) if error.status == StatusCode::NOT_FOUND => {
-            entry.error = "its version does not report links; upgrade it".to_owned();
         }
         Err(error) => entry.error = error.message,
     }

@@ -9,7 +9,7 @@ use serde::Deserialize;
 use serde_json::Value;
 use shoal_protocol::credentials::registry_auth::RegistryAuth;
 use shoal_protocol::image::Reference;
-use shoal_protocol::{Level, NodeId, ServiceId};
+use shoal_protocol::{NodeId, ServiceId};
 
 use crate::server::caller::FromPeer;
 use crate::snapshot::ServiceView;
@@ -72,11 +72,7 @@ pub(super) async fn pull(
     }
 
     let me = api.require_manager().await?;
-    let (snapshot, service) = api.service(&name, false).await?;
-    snapshot.level.require(
-        Level::RELEASES,
-        "pulling the image of a service without tasks",
-    )?;
+    let (_, service) = api.service(&name, false).await?;
 
     pull_on_keepers(&*api.backend, me, &service).await
 }

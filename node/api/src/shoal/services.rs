@@ -3,7 +3,6 @@
 use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
-use shoal_protocol::Level;
 use shoal_protocol::docker_api::{RebalanceStatus, Service};
 use shoal_protocol::value::Rebalance;
 use shoal_protocol::write::Write;
@@ -16,8 +15,7 @@ pub(super) async fn run(
     State(api): State<Api>,
     Path(name): Path<String>,
 ) -> Result<Json<Service>, ApiError> {
-    let (snapshot, service) = api.service(&name, false).await?;
-    snapshot.level.require(Level::SCHEDULES, "a schedule")?;
+    let (_, service) = api.service(&name, false).await?;
 
     let written = api.backend.write(Write::RunJob { id: service.id }).await?;
     api.wait_until_service(service.id, |object| object.covers(written.index))
@@ -46,8 +44,7 @@ pub(super) async fn rebalance(
     State(api): State<Api>,
     Path(name): Path<String>,
 ) -> Result<Json<RebalanceStatus>, ApiError> {
-    let (snapshot, service) = api.service(&name, false).await?;
-    snapshot.level.require(Level::REBALANCING, "rebalancing")?;
+    let (_, service) = api.service(&name, false).await?;
     let id = service.id;
     let refusal = api.backend.rebalance_status(id).await?.refusal;
     if !refusal.is_empty() {

@@ -4,7 +4,7 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use shoal_control::status::findings::{LOCAL, Problem};
-use shoal_protocol::status::{LeaseReport, StatusReport};
+use shoal_protocol::status::StatusReport;
 use shoal_protocol::value::UpdateState;
 
 use crate::snapshot::{Selector, ServiceView, SnapshotQuery};
@@ -13,14 +13,6 @@ use crate::{Api, ApiError};
 /// `GET /shoal/status`.
 pub(super) async fn status(State(api): State<Api>) -> Result<Json<StatusReport>, ApiError> {
     let mut report = api.backend.status().await?;
-
-    // Early builds of version 0.1 called the catalog lease `registry`, and clients may still look for that name.
-    if let Some(catalog) = report.leases.iter().find(|lease| lease.lease == "catalog") {
-        report.leases.push(LeaseReport {
-            lease: "registry".to_owned(),
-            ..catalog.clone()
-        });
-    }
 
     let selection = SnapshotQuery {
         under_replicated_at: Some(api.backend.now()),
@@ -31,7 +23,7 @@ pub(super) async fn status(State(api): State<Api>) -> Result<Json<StatusReport>,
     let paused_updates = snapshot.services.iter().filter_map(paused_update_note);
     report.notes.extend(paused_updates);
     report.notes.extend(snapshot.notes);
-    report.services = Some(snapshot.under_replicated);
+    report.services = snapshot.under_replicated;
     Ok(Json(report))
 }
 

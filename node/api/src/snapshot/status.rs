@@ -104,7 +104,7 @@ impl StatusFacts {
             warnings: Vec::new(),
             problems: Vec::new(),
             notes,
-            services: Some(Vec::new()),
+            services: Vec::new(),
             routes: Vec::new(),
             standbys: Vec::new(),
             releases: Vec::new(),
@@ -518,7 +518,7 @@ mod tests {
     #[test]
     fn an_upgrade_that_can_be_finished_is_a_note() {
         let mut facts = facts();
-        facts.level = Level::FIRST;
+        facts.level = Level::OLDEST;
         for (versions, want) in [
             (["0.8.0", "0.7.0"], 0),
             (["0.8.0", ""], 0),

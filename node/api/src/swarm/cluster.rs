@@ -14,7 +14,7 @@ use shoal_protocol::network::subnet::InvalidSubnet;
 use shoal_protocol::spec::Availability;
 use shoal_protocol::spec::cluster::{ClusterSpec, InitRequest, JoinRequest};
 use shoal_protocol::value::ClusterObject;
-use shoal_protocol::{ClusterId, Level, LevelTooLow, NodeId, WallTime};
+use shoal_protocol::{ClusterId, NodeId, WallTime};
 use tokio::time::{sleep, timeout};
 use zeroize::Zeroizing;
 
@@ -249,22 +249,7 @@ pub(crate) async fn update(
         return Err(ApiError::not_manager());
     }
 
-    check_level(&spec, snapshot.level)?;
     let cluster = snapshot.cluster.ok_or_else(settings_missing)?;
-    if spec.http.is_some() {
-        snapshot
-            .level
-            .require(Level::HTTP_ROUTES, "a setting of routes")?;
-    }
-    if spec
-        .http
-        .as_ref()
-        .is_some_and(|http| http.ignore_forwarded_host)
-    {
-        snapshot
-            .level
-            .require(Level::RELEASES, "--ignore-forwarded-host")?;
-    }
     let requested = settings::apply(&spec, &cluster)?;
 
     let mut tokens = Vec::new();
@@ -286,23 +271,6 @@ pub(crate) async fn update(
     // The write is made even if it changes nothing, because clients wait for the next index.
     api.backend.rotate(change, version).await?;
     Ok(StatusCode::OK)
-}
-
-/// Fails if a spec has settings for heartbeats, lost nodes or alerts that need a higher cluster level.
-fn check_level(spec: &ClusterSpec, level: Level) -> Result<(), LevelTooLow> {
-    if spec.dispatcher.is_chosen == Some(true) {
-        level.require(Level::CHOSEN_HEARTBEAT, "a heartbeat of 5s on every link")?;
-    }
-    if !spec.on_node_loss.is_empty() {
-        level.require(Level::DATA_RULES, "the cluster's rule for lost nodes")?;
-    }
-    if spec.provisional_tasks.is_some() {
-        level.require(Level::PEERS, "running provisional tasks")?;
-    }
-    if spec.alert_webhook.is_some() || spec.alert_heartbeat.is_some() || spec.alert_delay != 0 {
-        level.require(Level::ALERTS, "sending alerts")?;
-    }
-    Ok(())
 }
 
 #[derive(Default, Deserialize)]

@@ -7,7 +7,6 @@ use axum::routing::{get, post};
 use axum::{Extension, Json, Router};
 use serde::Deserialize;
 use shoal_protocol::docker_api::{Created, Updated};
-use shoal_protocol::spec::guard::{AUTO, UPDATE};
 use shoal_protocol::spec::{ServiceSpec, rebalance};
 use shoal_protocol::write::{CredentialsChange, Write};
 use shoal_protocol::{Level, ServiceId, labels};
@@ -324,33 +323,8 @@ impl Api {
         spec: ServiceSpec,
         before: Option<&ServiceSpec>,
     ) -> Result<ServiceSpec, ApiError> {
-        for feature in labels::new_features(&spec, before) {
-            let level = self.backend.snapshot(SnapshotQuery::default()).await?.level;
-            level.require(feature.level, feature.name)?;
-        }
-        if spec.labels.get(UPDATE).is_some_and(|value| value == AUTO) {
-            let level = self.backend.snapshot(SnapshotQuery::default()).await?.level;
-            level.require(Level::RELEASES, "the label shoal.update=auto")?;
-        }
         if rebalance::is_changed(&spec, before) {
             rebalance::validate(&spec)?;
-        }
-        if !spec
-            .task_template
-            .container_spec
-            .secret_variables()
-            .is_empty()
-        {
-            let level = self.backend.snapshot(SnapshotQuery::default()).await?.level;
-            level.require(Level::RELEASES, "a variable from a secret")?;
-        }
-        if let Some(setting) = spec.task_template.container_spec.extended_setting() {
-            let level = self.backend.snapshot(SnapshotQuery::default()).await?.level;
-            level.require(Level::EXTENDED_SETTINGS, setting)?;
-        }
-        if !spec.task_template.container_spec.device_requests.is_empty() {
-            let level = self.backend.snapshot(SnapshotQuery::default()).await?.level;
-            level.require(Level::CDI_DEVICES, "a GPU or another CDI device")?;
         }
         if let Some(setting) = spec.task_template.container_spec.host_namespace() {
             let level = self.backend.snapshot(SnapshotQuery::default()).await?.level;

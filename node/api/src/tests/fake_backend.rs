@@ -101,7 +101,7 @@ impl ProxyBackend for FakeBackend {
                 request.method(),
                 request.uri().path()
             ));
-            return Ok("{}".into_response());
+            return Ok("[{}]".into_response());
         }
         if request.method() == Method::POST {
             let bytes = request.into_body().collect().await.unwrap().to_bytes();
@@ -114,6 +114,9 @@ impl ProxyBackend for FakeBackend {
                 request.uri().query().unwrap()
             )
             .into_response());
+        }
+        if request.uri().path() == "/shoal/tagged" {
+            return Ok("[{}]".into_response());
         }
         if request.uri().path() == "/shoal/stats" {
             return Ok(r#"[{"Tasks": [{"Name": "web.2"}]}]"#.into_response());

@@ -137,7 +137,7 @@ async fn a_peer_with_many_network_checks_does_not_starve_others() {
 #[tokio::test]
 async fn only_the_node_of_a_task_may_ask_for_its_image() {
     let router = api(FakeBackend::new());
-    let path = format!("/tasks/{}/image", TaskId(10_000_002)); // on the other node, with an image that was not built
+    let path = format!("/tasks/{}/image?image=lab/web:1", TaskId(10_000_002)); // on the other node, with an image that was not built
     assert_eq!(
         get(&router, FromPeer(OTHER, Role::Worker), &path).await.0,
         StatusCode::BAD_REQUEST

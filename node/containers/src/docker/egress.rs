@@ -97,8 +97,7 @@ impl DockerDriver {
     ) -> Result<Option<Egress>, DriverError> {
         let attachment = if plan.has_only_internal_networks() {
             // The ingress reaches the published ports through the router, which lets no connection out.
-            let has_way_in = !plan.is_isolated && self.config.overlay.has_router_egress();
-            plan.attachments.first().filter(|_| has_way_in)
+            plan.attachments.first().filter(|_| !plan.is_isolated)
         } else {
             routed_attachment(plan, networks)
         };

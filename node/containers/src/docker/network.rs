@@ -193,10 +193,7 @@ impl DockerDriver {
 
         // The engine prefers networks with IPv6 regardless of their names, so standalone containers would lose their
         // published ports.
-        if attachment.is_internal
-            || ipv6_of(attachment).is_some()
-            || !self.config.overlay.has_router_egress()
-        {
+        if attachment.is_internal || ipv6_of(attachment).is_some() {
             return Ok(internal);
         }
 

@@ -50,8 +50,6 @@ pub struct StandaloneSettings {
     pub restart: Restart,
     /// True if the container is removed when it exits (`--rm`).
     pub removes_itself: bool,
-    /// A copy of [`ContainerSpec::privileged`] for version 0.2, which reads only this field.
-    pub is_privileged: bool,
     /// True if it is in the predefined network `bridge`.
     pub has_bridge: bool,
     pub ports: Vec<PortRequest>,

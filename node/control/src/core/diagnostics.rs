@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use shoal_protocol::{Key, NodeId, ServiceId};
+use shoal_protocol::{Key, Level, NodeId, ServiceId};
 
 use super::telemetry::Notice;
 use crate::lease::Leases;
@@ -116,6 +116,15 @@ pub(super) fn unreadable_records(store: &Store) -> impl Iterator<Item = String> 
                 error?
             ))
         })
+}
+
+/// Returns the warning of a node whose cluster has not finished the upgrade to the previous release.
+pub(super) fn outdated_level() -> String {
+    let (previous, current) = (Level::OLDEST, Level::CURRENT);
+    format!(
+        "this cluster has not finished its upgrade to {previous}, so this node links only to nodes of {current}; install \
+         {current} on all nodes, or install {previous} on all nodes and run 'shoal upgrade finish' first"
+    )
 }
 
 /// Returns the warning about a node that only other nodes can reach.

@@ -299,7 +299,7 @@ pub struct Trust {
     pub former_roots: Vec<String>,
     /// The members, each with the highest role that it may act in.
     pub listed: BTreeMap<NodeId, Role>,
-    /// The cluster's level: nodes that cannot read it are not admitted.
+    /// The lowest level that a node has to support to be admitted.
     pub level: Level,
 }
 

@@ -61,7 +61,7 @@ impl Scene {
                     name: name.clone(),
                     ..FileSpec::default()
                 };
-                // Clients before 0.6 send no sizes.
+                // An object whose size is not stated counts as a small one.
                 let bytes = sizes
                     .get(name)
                     .map_or(1, |bytes| DATA_BYTES_LIMIT.min(*bytes));

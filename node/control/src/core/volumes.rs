@@ -40,7 +40,6 @@ impl VolumeTracker {
             key,
             Key::Service(_)
                 | Key::Cluster
-                | Key::LEVEL
                 | Key::Other {
                     tag: VOLUME_TAG,
                     ..
@@ -111,7 +110,9 @@ impl VolumeTracker {
         for VolumeChange { from, to } in due.iter().flatten() {
             tracing::info!(?from, ?to, "changing the record of a volume");
         }
-        due.into_iter().map(Write::update_volumes).collect()
+        due.into_iter()
+            .map(|changes| Write::UpdateVolumes { changes })
+            .collect()
     }
 }
 

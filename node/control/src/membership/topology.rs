@@ -6,9 +6,6 @@
 //! other nodes from a manager, and is linked to them only while it has traffic for them.
 //!
 //! If there are many managers, only the voters are hubs, and the others are spokes like workers.
-//!
-//! During an upgrade from 0.1, the cluster becomes a star once all managers have the new version. Older workers keep
-//! links to all nodes.
 
 use std::collections::BTreeSet;
 
@@ -33,29 +30,21 @@ pub struct Topology {
     ring: Vec<NodeId>,
     /// The managers of a star; empty in a mesh.
     hubs: BTreeSet<NodeId>,
-    /// The workers of a star whose version expects a link to every node.
-    legacy: BTreeSet<NodeId>,
 }
 
 /// Collects the members of a mesh.
 impl FromIterator<NodeId> for Topology {
     fn from_iter<I: IntoIterator<Item = NodeId>>(members: I) -> Self {
-        Self::star(
-            members.into_iter().collect(),
-            BTreeSet::new(),
-            BTreeSet::new(),
-        )
+        Self::star(members.into_iter().collect(), BTreeSet::new())
     }
 }
 
 impl Topology {
-    /// Returns the topology of a cluster. It is a star if it has more than `mesh_limit` members and the versions of all
-    /// hubs support stars.
+    /// Returns the topology of a cluster. It is a star if it has more than `mesh_limit` members.
     pub fn new(
         members: BTreeSet<NodeId>,
         mesh_limit: usize,
         is_hub: impl Fn(NodeId) -> bool,
-        is_legacy: impl Fn(NodeId) -> bool,
     ) -> Self {
         if members.len() <= mesh_limit {
             return members.into_iter().collect();
@@ -66,25 +55,13 @@ impl Topology {
             .copied()
             .filter(|node| is_hub(*node))
             .collect();
-        let legacy: BTreeSet<NodeId> = members
-            .iter()
-            .copied()
-            .filter(|node| is_legacy(*node))
-            .collect();
-
-        // A hub of an older version would not tell its spokes about the other nodes.
-        if hubs.is_disjoint(&legacy) {
-            Self::star(members, hubs, legacy)
-        } else {
-            members.into_iter().collect()
-        }
+        Self::star(members, hubs)
     }
 
-    fn star(members: BTreeSet<NodeId>, hubs: BTreeSet<NodeId>, legacy: BTreeSet<NodeId>) -> Self {
+    fn star(members: BTreeSet<NodeId>, hubs: BTreeSet<NodeId>) -> Self {
         Self {
             ring: members.difference(&hubs).copied().collect(),
             hubs,
-            legacy,
         }
     }
 
@@ -115,7 +92,7 @@ impl Topology {
 
     /// Returns whether a node is a member that keeps links to a few others only.
     pub fn is_spoke(&self, node: NodeId) -> bool {
-        self.is_star() && self.ring.binary_search(&node).is_ok() && !self.legacy.contains(&node)
+        self.is_star() && self.ring.binary_search(&node).is_ok()
     }
 
     /// Returns whether two members keep a link.
@@ -165,13 +142,10 @@ mod tests {
     use super::*;
 
     /// Returns a cluster whose first three nodes are managers.
-    fn cluster(size: u128, mesh_limit: usize, legacy: &[u128]) -> Topology {
-        Topology::new(
-            (1..=size).map(NodeId).collect(),
-            mesh_limit,
-            |node| node.0 <= 3,
-            |node| legacy.contains(&node.0),
-        )
+    fn cluster(size: u128, mesh_limit: usize) -> Topology {
+        Topology::new((1..=size).map(NodeId).collect(), mesh_limit, |node| {
+            node.0 <= 3
+        })
     }
 
     fn links(topology: &Topology, of: u128) -> Vec<u128> {
@@ -184,7 +158,7 @@ mod tests {
     #[test]
     fn the_links_of_a_worker_do_not_grow_with_the_cluster() {
         for size in [33, 100, 1000] {
-            let topology = cluster(size, MESH_LIMIT_DEFAULT, &[]);
+            let topology = cluster(size, MESH_LIMIT_DEFAULT);
             assert_eq!(links(&topology, 5), [1, 2, 3, 4, 6, 7, 8, size - 1, size]);
             assert_eq!(links(&topology, 2).len() as u128, size - 1);
             for node in topology.members() {
@@ -198,24 +172,13 @@ mod tests {
                 );
             }
         }
-        assert_eq!(links(&cluster(32, MESH_LIMIT_DEFAULT, &[]), 5).len(), 31);
+        assert_eq!(links(&cluster(32, MESH_LIMIT_DEFAULT), 5).len(), 31);
     }
 
     #[test]
     fn managers_of_a_small_star_watch_all_workers() {
-        let topology = cluster(6, 3, &[]);
+        let topology = cluster(6, 3);
         assert_eq!(links(&topology, 5), [1, 2, 3]);
         assert!(topology.watches(NodeId(1), NodeId(5)) && !topology.watches(NodeId(4), NodeId(5)));
-    }
-
-    #[test]
-    fn older_nodes_keep_links_to_all_nodes() {
-        let topology = cluster(40, MESH_LIMIT_DEFAULT, &[20]);
-        assert_eq!(links(&topology, 10), [1, 2, 3, 7, 8, 9, 11, 12, 13, 20]);
-        assert!(!topology.is_spoke(NodeId(20)) && links(&topology, 20).len() == 39);
-        assert!(
-            !cluster(40, MESH_LIMIT_DEFAULT, &[2]).is_star(),
-            "that manager would tell its workers nothing"
-        );
     }
 }

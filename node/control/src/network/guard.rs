@@ -10,7 +10,7 @@ use shoal_protocol::spec::guard::Guard;
 use shoal_protocol::spec::image_volumes::Owner;
 use shoal_protocol::spec::{ServiceSpec, UpdateOrder};
 use shoal_protocol::value::{TaskReport, UpdateState, Verdict};
-use shoal_protocol::{Level, ServiceId, TaskId};
+use shoal_protocol::{ServiceId, TaskId};
 
 use crate::network::http::declared::{ingress_nodes, routes_of};
 use crate::state::store::Store;
@@ -118,7 +118,7 @@ pub(crate) fn is_judging(service: ServiceId, store: &Store) -> bool {
     is_guarding(service, store)
         && store
             .service_spec(service)
-            .is_some_and(|spec| !routes_of(spec, store).is_empty())
+            .is_some_and(|spec| !routes_of(spec).is_empty())
 }
 
 /// Returns whether a service has a guarded update in progress.
@@ -138,7 +138,6 @@ pub(crate) fn is_guarding(service: ServiceId, store: &Store) -> bool {
     is_undecided
         && !object.rolled_back
         && !object.skips_checks
-        && store.level() >= Level::GUARDED_UPDATES
         && Traits::stored(service, spec, store).guard(spec).is_some()
 }
 

@@ -71,9 +71,6 @@ pub struct Plan {
     pub ipv6_tasks: BTreeMap<IpAddr, Ipv4Addr>,
     /// What decides the answers of each local task.
     pub callers: BTreeMap<TaskId, Caller>,
-    /// True while this node can still be downgraded to version 0.1. The DNS server of that version needs port 53 of
-    /// each container, and its router provides no egress.
-    pub may_downgrade: bool,
     /// The nodes to which the kernel may carry packets.
     pub paths: paths::PathPlan,
     /// True while a restarted daemon lacks the reports of other nodes' tasks. Names are then resolved by this plan, but

@@ -127,10 +127,7 @@ pub(super) fn refusal(
     if let Some(filter) = placement_refusal(request, id, node) {
         return Some(filter);
     }
-    let lacks_feature = (request.needs_engine && !node.has_engine)
-        || (request.needs_terminal && !node.has_terminals)
-        || (request.needs_journald && !node.has_journald);
-    if lacks_feature {
+    if request.needs_engine && !node.has_engine {
         return Some(Filter::Driver);
     }
     if !request.finds_devices(node) {

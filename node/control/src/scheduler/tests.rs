@@ -174,15 +174,6 @@ fn refusals_explain_themselves() {
             "no suitable node (unsupported platform on 1 node)",
         ),
         (
-            "a terminal on a node of version 0.1 without an engine",
-            vec![Node {
-                has_engine: false,
-                has_terminals: false,
-                ..node("a")
-            }],
-            "no suitable node (missing plugin on 1 node)",
-        ),
-        (
             "ports",
             vec![Node {
                 usage: taken,

@@ -12,7 +12,7 @@ use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::data_class::{DataClass, Event};
 use shoal_protocol::spec::{OnNodeLoss, ServiceSpec};
 use shoal_protocol::value::{Slot, SlotTask};
-use shoal_protocol::{Level, NodeId, Now, ServiceId, TaskId, TaskState};
+use shoal_protocol::{NodeId, Now, ServiceId, TaskId, TaskState};
 
 use crate::membership::fitness;
 use crate::membership::partition::is_at_least_half;
@@ -445,11 +445,7 @@ impl<'a> Loss<'a> {
             store, topology, ..
         } = self.scene;
         if !store.covers_lost_nodes() {
-            let remedy = if store.level() < Level::PEERS {
-                "finish the upgrade, then run 'shoal swarm update --provisional-tasks'"
-            } else {
-                "run 'shoal swarm update --provisional-tasks'"
-            };
+            let remedy = "run 'shoal swarm update --provisional-tasks'";
             return Some(without_quorum("provisional tasks are off", remedy));
         }
 

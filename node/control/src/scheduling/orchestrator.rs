@@ -238,18 +238,8 @@ pub struct Input<'a> {
     pub progress: Option<&'a Progress>,
     /// Number of past tasks that a slot keeps as history.
     pub history: u64,
-    /// True if all nodes support the desired state `ready`. A task then keeps running until its successor is ready.
-    pub prepares: bool,
     /// True if stateful tasks on a lost node wait for it by default.
     pub waits_for_data: bool,
-    /// True if all nodes can read [`Slot::home`].
-    pub remembers_homes: bool,
-    /// True if all nodes support guarded updates.
-    pub guards: bool,
-    /// True if all nodes can read [`Slot::reasons`] and [`Slot::passed`].
-    pub records_decisions: bool,
-    /// True if all nodes can read [`Slot::restarts`].
-    pub counts_restarts: bool,
     /// True if all nodes can read [`Slot::keeps_running`].
     pub implies_restarts: bool,
     /// The verdicts of ingress nodes; `None` unless new tasks are being judged by their responses.
@@ -355,7 +345,7 @@ fn remove(input: Input<'_>, cluster: &Cluster) -> Plan {
                 .push(slot::stop(&mut next, position, None, Reason::Surplus));
         }
         slot::discard(&mut next, |task| runs_nowhere(task, &input, cluster));
-        slot::trim_decisions(&mut next, input.records_decisions);
+        slot::trim_decisions(&mut next);
 
         if next.tasks.is_empty() {
             plan.slots.push((name, None));

@@ -42,8 +42,6 @@ pub(crate) enum Phase {
     Planning,
     /// It changes services by itself, as `stack rm` does.
     Writing,
-    /// It is a client before 0.7, which may change services or fail first. A running release pauses until that is clear.
-    Unknown,
 }
 
 impl Lock {
@@ -55,8 +53,7 @@ impl Lock {
             phase: match labels.get(LOCK_PHASE.name).map(String::as_str) {
                 Some(PHASE_BUILDING) => Phase::Building,
                 Some(PHASE_WRITING) => Phase::Writing,
-                Some(_) => Phase::Planning,
-                None => Phase::Unknown,
+                Some(_) | None => Phase::Planning,
             },
             labels,
         })

@@ -182,7 +182,7 @@ pub fn check(store: &Store, now: WallTime, findings: &mut Findings) {
             Some(_) if trigger_of(spec) == Some(Trigger::DnsChallenge) => {}
             Some(runs) => check_runs(id, spec, runs, now, findings),
             None if spec.labels.contains_key(SCHEDULE) => findings.note(format!(
-                "the label {SCHEDULE} of {name} has no effect until the service is updated after the upgrade to 0.3"
+                "the label {SCHEDULE} of {name} has no effect until the service is updated"
             )),
             None => {}
         }

@@ -20,7 +20,7 @@ use shoal_protocol::spec::mount::clean_path;
 use shoal_protocol::spec::templates::{TaskContext, expand_source};
 use shoal_protocol::spec::{Mount, ServiceSpec};
 use shoal_protocol::value::UnnamedVolumes;
-use shoal_protocol::{Level, NodeId, ServiceId, TaskState};
+use shoal_protocol::{NodeId, ServiceId, TaskState};
 
 use crate::state::store::Store;
 
@@ -184,9 +184,7 @@ pub(crate) fn holders<'a>(store: &'a Store, name: &'a str) -> impl Iterator<Item
 
 /// Returns true if a node has a volume, and reports that it holds nothing that a task has written.
 pub fn is_unwritten(store: &Store, node: NodeId, name: &str) -> bool {
-    let status = store
-        .node_status(node)
-        .filter(|_| store.level() >= Level::IMAGE_DATA);
+    let status = store.node_status(node);
     status.is_some_and(|status| status.volumes.contains_key(name) && status.is_unwritten(name))
 }
 

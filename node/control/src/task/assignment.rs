@@ -66,8 +66,8 @@ pub struct ServiceAnnotations {
     pub expected_ports: super::readiness::ExpectedPorts,
     /// The storage that several tasks of the service may write to concurrently.
     pub sharing: Sharing,
-    /// The host name of the task if it keeps data; `None` below [`shoal_protocol::Level::STABLE_HOSTNAMES`].
-    pub stable_hostname: Option<String>,
+    /// The host name of the task if it keeps data.
+    pub stable_hostname: String,
 }
 
 /// A task that a slot places on this node.

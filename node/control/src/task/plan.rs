@@ -150,10 +150,7 @@ pub fn container_plan(
         node: node.id,
         name,
         stop_grace: stop_grace(template),
-        stable_hostname: service
-            .stable_hostname
-            .clone()
-            .filter(|_| may_be_named_by_slot(template)),
+        stable_hostname: may_be_named_by_slot(template).then(|| service.stable_hostname.clone()),
         cdi_devices: device_request::resolve(
             &spec.device_requests,
             &node.devices,

@@ -31,7 +31,7 @@ pub const LISTING: u8 = b'D';
 /// and blocks in the format of [`read_patch_block`]. Numbers are little-endian.
 pub const PATCH: u8 = b'P';
 
-/// Upper bound on the size of a received block. Versions before 0.3 send blocks of this size.
+/// Upper bound on the size of a received block.
 const BLOCK_BYTES_MAX: usize = 128 * 1024;
 
 /// A file in which a container differs from its image.

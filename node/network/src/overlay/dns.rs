@@ -168,15 +168,7 @@ impl DnsServers {
         task: TaskId,
         namespace: &File,
     ) -> io::Result<()> {
-        // Port 53 is bound directly only while a downgrade is possible and the container does not use the port.
-        let may_downgrade = self.plans.borrow().may_downgrade;
-        let sockets = if may_downgrade
-            && let Ok(sockets) = namespace::run_in(namespace, || Sockets::open(RESOLVER, PORT))
-        {
-            sockets
-        } else {
-            Sockets::open_in_container(namespace).await?
-        };
+        let sockets = Sockets::open_in_container(namespace).await?;
 
         let server = self.serve(sockets, RESOLVER, Client::Task(task))?;
         self.containers.insert(task, server);

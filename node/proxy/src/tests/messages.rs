@@ -217,7 +217,7 @@ async fn all_but_challenges_and_health_checks_is_redirected() {
             "a.test",
             "/?q=café",
             308,
-            "location: https://a.test/?q=café\n",
+            "location: https://a.test/?q=caf\u{c3}\u{a9}\n", // each byte is read as one character
         ),
         (
             "a.test",

@@ -19,8 +19,8 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::channel::violation;
 use super::link::Link;
-use super::messages::{Order, SocketKind};
-use crate::ingress::tunnel::{self, Refusal, TunnelError};
+use super::messages::Order;
+use crate::ingress::tunnel::{Refusal, TunnelError};
 use crate::ingress::{Shared, TunnelStream, descriptors_max, relay};
 
 /// Upper bound on a child's connections, further limited to 2/5 of the daemon's descriptors. More are refused as busy.
@@ -136,23 +136,13 @@ impl Request {
         let _counted = counted.ok_or(TunnelError::Refused(Refusal::NoSuchTask))?;
 
         let socket = relay::dial(self.endpoint.address.into()).await?;
-        self.grant(SocketKind::Task, socket.into_std()?.into())
-            .await;
+        self.grant(socket.into_std()?.into()).await;
         pending().await
     }
 
     async fn connect_remote(&self) -> Result<(), TunnelError> {
-        let Endpoint {
-            node,
-            task,
-            address,
-        } = self.endpoint;
-        let tunnels = &self.shared.tunnels;
-        let Some((trunk, replaced)) = tunnels.open_trunk(NodeId(node)).await? else {
-            let mut stream = tunnels.open(NodeId(node)).await?;
-            tunnel::request(&mut stream, TaskId(task), address.port(), None).await?;
-            return self.relay(SocketKind::Tunnel, stream).await;
-        };
+        let node = NodeId(self.endpoint.node);
+        let (trunk, replaced) = self.shared.tunnels.open_trunk(node).await?;
 
         let retire = async {
             replaced.cancelled().await;
@@ -160,22 +150,18 @@ impl Request {
             pending().await
         };
         tokio::select! {
-            ended = self.relay(SocketKind::Trunk, trunk) => ended,
+            ended = self.relay( trunk) => ended,
             never = retire => never,
         }
     }
 
     /// Gives the child a socket whose bytes are copied to and from `stream`.
-    async fn relay(
-        &self,
-        kind: SocketKind,
-        mut stream: Box<dyn TunnelStream>,
-    ) -> Result<(), TunnelError> {
+    async fn relay(&self, mut stream: Box<dyn TunnelStream>) -> Result<(), TunnelError> {
         let (ours, theirs) = StdUnixStream::pair()?;
         ours.set_nonblocking(true)?;
         theirs.set_nonblocking(true)?;
         let mut ours = UnixStream::from_std(ours)?;
-        self.grant(kind, theirs.into()).await;
+        self.grant(theirs.into()).await;
 
         if let Err(error) =
             copy_bidirectional_with_sizes(&mut ours, &mut stream, BUFFER_BYTES, BUFFER_BYTES).await
@@ -185,12 +171,12 @@ impl Request {
         Ok(())
     }
 
-    async fn grant(&self, kind: SocketKind, socket: OwnedFd) {
+    async fn grant(&self, socket: OwnedFd) {
         self.link
             .send(
                 Order::Connected {
                     id: self.id,
-                    result: Ok(kind),
+                    result: Ok(()),
                 },
                 Some(socket),
             )

@@ -189,7 +189,7 @@ impl Child {
             Order::AnnounceShutdown => self.proxy.announce_shutdown(),
             Order::Query { id, query } => self.respond(id, query),
             Order::Connected { id, result } => {
-                let granted = result.and_then(|kind| Ok((kind, attached.ok_or(Refusal::Busy)?)));
+                let granted = result.and_then(|()| attached.ok_or(Refusal::Busy));
                 self.daemon.on_connected(id, granted);
             }
             Order::Retire { id } => self.daemon.on_retired(id),

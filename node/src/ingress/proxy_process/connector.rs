@@ -15,14 +15,14 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use super::Pending;
-use super::messages::{Report, SocketKind};
+use super::messages::Report;
 use crate::ingress::trunk::{Channel, Trunk};
 use crate::ingress::tunnel::{self, Refusal, TunnelError};
 
 /// A trunk, and a token that is cancelled when its link is replaced. Locked while the next trunk is being opened.
 type TrunkSlot = Arc<tokio::sync::Mutex<Option<(Trunk, CancellationToken)>>>;
 /// The daemon's response to a request for a connection.
-type Granted = Result<(SocketKind, OwnedFd), Refusal>;
+type Granted = Result<OwnedFd, Refusal>;
 
 /// The child's end of the requests for connections.
 pub(super) struct Daemon {
@@ -67,10 +67,7 @@ impl Daemon {
         }
     }
 
-    async fn connect(
-        self: &Arc<Self>,
-        endpoint: Endpoint,
-    ) -> io::Result<(SocketKind, OwnedFd, Ticket)> {
+    async fn connect(self: &Arc<Self>, endpoint: Endpoint) -> io::Result<(OwnedFd, Ticket)> {
         let (id, granted) = self.requests.lock().add();
         let ticket = Ticket {
             daemon: self.clone(),
@@ -80,8 +77,8 @@ impl Daemon {
         self.retirements.lock().insert(id, ticket.retired.clone());
         self.report(Report::Connect { id, endpoint });
 
-        let (kind, socket) = granted.await.map_err(io::Error::other)?.map_err(refused)?;
-        Ok((kind, socket, ticket))
+        let socket = granted.await.map_err(io::Error::other)?.map_err(refused)?;
+        Ok((socket, ticket))
     }
 }
 
@@ -110,7 +107,7 @@ impl Connector for TaskConnector {
     ) -> io::Result<Box<dyn Stream>> {
         let node = NodeId(endpoint.node);
         if node == self.here {
-            let (_, socket, ticket) = self.daemon.connect(endpoint).await?;
+            let (socket, ticket) = self.daemon.connect(endpoint).await?;
             return Ok(guarded(TcpStream::from_std(socket.into())?, ticket));
         }
 
@@ -123,12 +120,9 @@ impl Connector for TaskConnector {
             return open_tunnel(channel, endpoint).await;
         }
 
-        let (kind, socket, ticket) = self.daemon.connect(endpoint).await.map_err(unreachable)?;
+        let (socket, ticket) = self.daemon.connect(endpoint).await.map_err(unreachable)?;
         let retired = ticket.retired.clone();
         let stream = guarded(UnixStream::from_std(socket.into())?, ticket);
-        if kind == SocketKind::Tunnel {
-            return Ok(stream);
-        }
 
         let (trunk, channel) = Trunk::start(stream, buffers);
         *slot = Some((trunk, retired));

@@ -48,26 +48,16 @@ pub(super) enum Order {
         id: u64,
         query: Query,
     },
-    /// The response to [`Report::Connect`]. On success, the socket is attached.
+    /// The response to [`Report::Connect`]. On success, a socket is attached: to a task of this node, or to a trunk to
+    /// the task's node.
     Connected {
         id: u64,
-        result: Result<SocketKind, Refusal>,
+        result: Result<(), Refusal>,
     },
     /// Open no more tunnels in this trunk, as its link was replaced.
     Retire {
         id: u64,
     },
-}
-
-/// What a socket from the daemon leads to.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum SocketKind {
-    /// A task of this node, by TCP.
-    Task,
-    /// A trunk to the task's node.
-    Trunk,
-    /// A task of a node whose version has no trunks.
-    Tunnel,
 }
 
 /// An order that has a [`Reply`].

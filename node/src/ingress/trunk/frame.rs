@@ -25,9 +25,9 @@ pub(super) enum Frame {
     Data(Bytes),
     /// Allows the other end to send this many more bytes.
     Credit(usize),
-    /// Asks the other end to release unused credit. It is encoded as a credit of 0, which version 0.4 ignores.
+    /// Asks the other end to release unused credit. It is encoded as a credit of 0.
     Reclaim,
-    /// Releases this much credit. It is sent only in response to [`Frame::Reclaim`], so version 0.4 never receives it.
+    /// Releases this much credit. It is sent only in response to [`Frame::Reclaim`].
     Release(usize),
     /// The data that follows uses up the sender's credit, as with `STREAM_DATA_BLOCKED` of QUIC.
     Blocked,

@@ -36,7 +36,7 @@ enum Activity {
     /// Bytes were read since the last check.
     Active,
     Idle,
-    /// The sender was asked for its credit. It is not asked again, as version 0.4 does not respond.
+    /// The sender was asked for its credit. It is not asked again until it has been active.
     Reclaimed,
 }
 

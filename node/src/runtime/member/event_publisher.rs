@@ -362,7 +362,7 @@ fn attributes(control: &Control, task: TaskId, report: &TaskReport) -> BTreeMap<
             routed_ports: Default::default(),
             expected_ports: Default::default(),
             sharing: Default::default(),
-            stable_hostname: None,
+            stable_hostname: String::new(),
         }),
         attachments: Ok(Vec::new()),
         ports: Vec::new(),

@@ -251,7 +251,7 @@ fn merge<'a>(
         // The disk cannot derive the level of an encoded field, and the pending proposal may contain newer formats.
         level: catalog
             .and_then(|report| report.pending.as_ref())
-            .map_or(Level::FIRST, Proposal::level),
+            .map_or(Level::OLDEST, Proposal::level),
         ..Batch::default()
     })
 }

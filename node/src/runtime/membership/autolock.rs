@@ -129,7 +129,7 @@ impl Daemon {
 
         match self.locked.cluster() {
             Ok(cluster) => {
-                let (driver, _) = self.open_driver(node, cluster, &[]).await.map_err(failed)?;
+                let (driver, _) = self.open_driver(node, cluster).await.map_err(failed)?;
                 shells::stop_all(&driver).await;
             }
             Err(reason) => tracing::error!(

@@ -21,7 +21,9 @@ use crate::transport::behaviour::Inbound;
 use crate::transport::handshake::{self, Greeting, Outcome};
 use crate::transport::handshake_limits::{self, Unadmitted};
 use crate::transport::link::{Link, Peer, Queues, Watch};
-use crate::transport::protocols::{CONTROL, HELLO, JOIN, LEASES, PEER, level_of, names};
+use crate::transport::protocols::{
+    CONTROL, HELLO, INCOMPATIBLE, JOIN, LEASES, PEER, level_of, names,
+};
 use crate::transport::state::SharedState;
 use crate::transport::stream::PeerStream;
 use crate::transport::wire::Purpose;
@@ -316,6 +318,13 @@ impl EventLoop {
                 (dialer::Outcome::Failed, None)
             }
             Outcome::Refused(Refusal::Duplicate, _) => (dialer::Outcome::SimultaneousOpen, None),
+            // Each of two incompatible nodes takes the other for the outdated one.
+            Outcome::Refused(Refusal::Certificate(_), Some(by))
+                if self.incompatible.contains_key(&by.node) =>
+            {
+                self.emit(by.node, TransportEvent::Incompatible { node: by.node });
+                (dialer::Outcome::Refused, None)
+            }
             Outcome::Refused(reason, by) => {
                 self.report_refusal(address, reason, by);
                 (dialer::Outcome::Refused, None)
@@ -359,13 +368,14 @@ impl EventLoop {
             return;
         };
         self.set_state(id, State::Admitted(peer), ADMISSION_TIMEOUT);
-        let stream = self.open(id, peer_id, names(&CONTROL).collect());
+        let lowest = self.shared.admission().level();
+        let stream = self.open(id, peer_id, names(&CONTROL, lowest).collect());
 
         let task_events = self.task_events.clone();
         tokio::spawn(async move {
             let event = match stream.await {
                 Ok(Ok((stream, protocol))) => {
-                    let level = level_of(&protocol, &CONTROL).unwrap_or(Level::FIRST);
+                    let level = level_of(&protocol, &CONTROL).unwrap_or(INCOMPATIBLE);
                     TaskEvent::Control {
                         connection: id,
                         stream,
@@ -541,6 +551,7 @@ impl EventLoop {
             None => self.dialer.linked(node),
         }
         self.link_waiters.remove(&node);
+        self.incompatible.remove(&node);
 
         self.spawn_link_tasks(&link, PeerStream::new(stream), queues);
         self.report_path(id);

@@ -29,10 +29,8 @@ impl EventLoop {
             return;
         };
 
-        let plain = protocols::plain(protocol);
-        let protocol = plain.as_ref().unwrap_or(protocol);
         let tie = link.register_stream(protocol);
-        let is_framed = plain.is_some();
+        let is_framed = protocols::FRAMED.contains(protocol);
         let mut stream = PeerStream::on_link(stream, tie, permit, is_framed);
 
         match protocol {

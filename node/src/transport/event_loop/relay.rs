@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use libp2p::StreamProtocol;
-use shoal_protocol::{Level, NodeId};
+use shoal_protocol::NodeId;
 use shoal_semaphore::{Limits, Permit};
 use tokio::io::{AsyncRead, AsyncWrite, BufReader};
 use tokio::time::timeout;
@@ -177,9 +177,9 @@ impl EventLoop {
 
     /// Returns the link to a node if it can carry a circuit.
     fn carrier(&self, node: NodeId) -> Option<Arc<Link>> {
-        self.shared.link(node).filter(|link| {
-            link.relay.is_none() && link.level >= Level::RELAYS && !link.is_stalled()
-        })
+        self.shared
+            .link(node)
+            .filter(|link| link.relay.is_none() && !link.is_stalled())
     }
 
     fn open_on_link(

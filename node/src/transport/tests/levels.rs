@@ -2,19 +2,21 @@
 
 use super::hostile::{Intruder, hello};
 use super::*;
-use crate::transport::protocols::{CONTROL, HELLO};
+use crate::transport::protocols::{CONTROL, HELLO, INCOMPATIBLE};
 use crate::transport::wire::{self, HelloReply};
 use libp2p::StreamProtocol;
-use shoal_protocol::Key;
-use shoal_protocol::peer::message::SyncMessage;
+use shoal_protocol::{Key, Level, Record, codec, value};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-/// A message that only versions from level 3 on can read.
+/// A message that only this version can read.
 fn later() -> PeerMessage {
-    PeerMessage::Sync(SyncMessage::Exchange {
-        records: Vec::new(),
-        wanted: vec![Key::LEVEL],
-    })
+    PeerMessage::Delta(vec![Record {
+        key: Key::LEVEL,
+        stamp: Default::default(),
+        author: NodeId(1),
+        schema: value::SCHEMA,
+        body: Some(codec::encode(&Level::CURRENT).unwrap()),
+    }])
 }
 
 /// Says hello as a member with this key, and returns the connection with the answer.
@@ -64,10 +66,10 @@ async fn the_version_before_is_linked_until_the_upgrade_is_finished() {
     let (mut old, reply) = introduced(&cluster, &key, &a).await;
     assert!(matches!(reply, HelloReply::Welcome(_)), "{reply:?}");
     let finished = shoal_control::core::Trust {
-        level: Level(3),
+        level: Level::CURRENT,
         ..Default::default()
     };
-    old.on_stream(control(Level::FIRST), async |mut stream| {
+    old.on_stream(control(Level::OLDEST), async |mut stream| {
         stream.write_all(&[0; 4]).await.unwrap();
         stream.flush().await.unwrap();
         a.expect_up(key.node_id()).await;
@@ -85,7 +87,7 @@ async fn the_version_before_is_linked_until_the_upgrade_is_finished() {
     // The next attempt shows that it still runs the old version. After that it is told why it is refused.
     let (mut old, reply) = introduced(&cluster, &key, &a).await;
     assert!(matches!(reply, HelloReply::Welcome(_)), "{reply:?}");
-    old.on_stream(control(Level::FIRST), async |mut stream| {
+    old.on_stream(control(INCOMPATIBLE), async |mut stream| {
         let _ = stream.write_all(&[0; 4]).await;
         let _ = stream.flush().await;
         let _ = stream.read_to_end(&mut Vec::new()).await;
@@ -109,7 +111,7 @@ async fn a_node_without_a_common_protocol_is_incompatible_and_never_linked() {
     let mut a = cluster.node(Role::Manager).await;
     let key = NodeKey::generate();
     let (mut old, _) = introduced(&cluster, &key, &a).await;
-    old.on_stream(control(Level(1)), async |mut stream| {
+    old.on_stream(control(INCOMPATIBLE), async |mut stream| {
         let _ = stream.write_all(&[0; 4]).await;
         let _ = stream.flush().await;
         let _ = stream.read_to_end(&mut Vec::new()).await;

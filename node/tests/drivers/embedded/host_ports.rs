@@ -41,6 +41,13 @@ impl Tunnels for NoPeers {
         Err(std::io::ErrorKind::NotFound.into())
     }
 
+    async fn open_trunk(
+        &self,
+        _node: NodeId,
+    ) -> std::io::Result<(Box<dyn TunnelStream>, tokio_util::sync::CancellationToken)> {
+        Err(std::io::ErrorKind::NotFound.into())
+    }
+
     async fn open_datagrams(&self, node: NodeId) -> std::io::Result<Box<dyn TunnelStream>> {
         self.open(node).await
     }

@@ -338,7 +338,6 @@ fn a_starting_daemon_leaves_the_networks_unchanged() {
             Handle::current(),
             OverlayMetrics::default(),
         )?;
-        restarted.set_initial_plan(Plan::default());
         let driver = EmbeddedDriver::open_with_new_storage(EmbeddedConfig {
             overlay: restarted.clone(),
             ..node.config()

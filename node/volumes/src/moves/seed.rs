@@ -95,7 +95,7 @@ impl Copier {
             Ok(Some(identity)) => {
                 blocking(move || marker::write(&data, Marker::of_volume(identity.next()))).await
             }
-            // An earlier version does not support the request. If the offer has ended instead, the handover fails.
+            // If the offer has ended, the handover fails.
             Ok(None) | Err(VolumeError::Unknown) => blocking(move || marker::remove(&data)).await,
             Err(error) => Err(error),
         }

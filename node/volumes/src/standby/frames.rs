@@ -9,8 +9,7 @@
 //! response:  Size after snapshots, segments with archives of changes, then Commit or Failed
 //! ```
 //!
-//! From [`Level::CHECKED_STANDBY`] on, a response also has a Checkpoint after each live pass, and a Sample of each
-//! volume.
+//! A response also has a Checkpoint after each live pass, and a Sample of each volume.
 
 use std::io::{self, BufWriter, Read, Write};
 use std::time::Duration;
@@ -52,7 +51,7 @@ pub(super) enum Message {
     Request {
         volumes: Vec<Wanted>,
         has_snapshots: bool,
-        /// The cluster's level. Version 0.3 neither sends nor reads this field.
+        /// Only version 0.7 reads this field. Without it, that version sends no checkpoints and no samples.
         #[serde(default)]
         level: Level,
     },

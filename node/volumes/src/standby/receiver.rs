@@ -185,7 +185,7 @@ impl Standby {
         let message = Message::Request {
             volumes: targets.iter().map(|target| target.wanted.clone()).collect(),
             has_snapshots: !snapshots.is_empty(),
-            level: self.moves.plan().map_or(Level::STANDBY, |plan| plan.level),
+            level: Level::OLDEST,
         };
         let request = frames::stream(job.policy.max_rate, move |out| {
             out.message(&message)?;

@@ -105,7 +105,7 @@ impl Standby {
         let Message::Request {
             volumes,
             has_snapshots,
-            level,
+            ..
         } = message
         else {
             return Err(malformed().into());
@@ -139,7 +139,6 @@ impl Standby {
             node: self.clone(),
             runtime: Handle::current(),
             standby,
-            level,
             policy,
             sources,
             requested,

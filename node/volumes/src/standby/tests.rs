@@ -158,7 +158,6 @@ impl Disks {
             me,
             records,
             groups,
-            level: Level::CURRENT,
             ..Plan::default()
         });
         Standby::open(moves)

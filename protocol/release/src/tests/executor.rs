@@ -69,11 +69,10 @@ impl Catalog {
 
         let mut plan = Plan {
             members: members.collect(),
-            has_holds: true,
             ..Plan::default()
         };
         changes.reverse();
-        (plan.steps, plan.pruned) = returns::plan(&changes, &services, false);
+        (plan.steps, plan.pruned) = returns::plan(&changes, &services);
         edit(&mut plan);
 
         let stored = StoredPlan {

@@ -10,7 +10,7 @@ use shoal_protocol::value::Value;
 
 fuzz_target!(|frame: &[u8]| {
     if let Ok(message) = decode_lenient::<PeerMessage>(frame) {
-        let encoded = message.encode(message.level());
+        let (encoded, _) = (shoal_protocol::codec::encode(&message), message.level());
         assert!(
             encoded.is_err() || encoded.is_ok_and(|frame| decode::<PeerMessage>(&frame).is_ok())
         );

@@ -1,4 +1,4 @@
-//! Bugs to plant in a release, for tests that check whether the oracles notice. Each takes a fact away from the real
+//! Bugs to plant, for tests that check whether the oracles notice. Each takes a fact away from the real
 //! code, which then acts as it would with the bug. No oracle knows of them.
 
 use clap::ValueEnum;
@@ -10,7 +10,7 @@ use shoal_release::{Change, Plan, RouteRules};
 
 use super::stack::Service;
 
-/// A bug of a release.
+/// A bug of a release, or of the care for volumes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Bug {
     /// A rollback checks only the routes of the services that it changes.
@@ -23,6 +23,12 @@ pub enum Bug {
     StaleReportIsTrusted,
     /// The old task of a site stops as soon as its successor runs.
     OldTaskStopsEarly,
+    /// Nodes do not report their volumes, so the cluster does not know where data is.
+    VolumesAreUnknown,
+    /// A prune removes each volume that no container uses.
+    PruneIgnoresServices,
+    /// Nothing stops the writers of a volume whose lease has expired.
+    WatchdogSleeps,
 }
 
 impl Bug {

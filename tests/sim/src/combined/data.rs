@@ -265,6 +265,6 @@ fn request_promotion(sim: &mut Sim, peer: usize, request: &Request) -> bool {
     };
 
     tracing::info!(?request, "the operator promotes a volume");
-    sim.request(peer, Write::update_volumes(changes));
+    sim.request(peer, Write::UpdateVolumes { changes });
     true
 }

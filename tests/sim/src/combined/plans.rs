@@ -31,8 +31,6 @@ pub(super) fn of_draft(
             Kind::Rollback => Purpose::Rollback,
             Kind::Deployment | Kind::Repair => Purpose::Deployment,
         },
-        has_holds: true,
-        has_exclusion: true,
         ..Plan::default()
     };
     for (&service, &version) in &draft.versions {

@@ -7,11 +7,11 @@ use serde_json::{Value, json};
 use shoal_control::core::RequestId;
 use shoal_control::storage::data::usage::Usage;
 use shoal_control::storage::volumes::promotion::{self, Request};
+use shoal_protocol::ServiceId;
 use shoal_protocol::credentials::token::Role;
 use shoal_protocol::spec::{Availability, LABEL_STACK};
 use shoal_protocol::volume::set_aside_from;
 use shoal_protocol::write::{CredentialsChange, Write};
-use shoal_protocol::{Level, ServiceId};
 
 use super::{MACHINES, MANAGERS, Membership, Operator, VOLUME};
 use crate::Invariant;
@@ -354,7 +354,7 @@ impl Operator {
         let (_, changes) = planned?.ok()?;
         let records = changes.iter().filter_map(|change| change.to.as_ref());
         let identities = Vec::from_iter(records.map(|record| record.identity));
-        let sent = self.send(Write::update_volumes(changes));
+        let sent = self.send(Write::UpdateVolumes { changes });
         self.model.note_promotion(sent, &identities);
         Some(sent)
     }
@@ -433,12 +433,12 @@ impl Operator {
             .is_some_and(|(.., spec)| spec["Mode"]["Replicated"]["Replicas"].as_u64() <= Some(1));
         for index in Vec::from_iter(self.members()) {
             let plan = self.sim.standby_plan(index);
-            // A run at an earlier level stands for an earlier release, whose prune asked only the plan.
-            let is_protected = self.sim.options.level >= Level::MOUNTED_DATA
-                && self.sim.hosts[index].control().is_none_or(|control| {
-                    Usage::new(control.store()).is_protected(control.me(), VOLUME)
-                });
-            let is_kept = is_protected || plan.is_none_or(|plan| plan.is_needed(VOLUME));
+            let is_protected = self.sim.hosts[index].control().is_none_or(|control| {
+                Usage::new(control.store()).is_protected(control.me(), VOLUME)
+            });
+            let is_needed = is_protected || plan.is_none_or(|plan| plan.is_needed(VOLUME));
+            let is_kept =
+                is_needed && self.sim.options.bug != Some(crate::Bug::PruneIgnoresServices);
             let names = Vec::from_iter(self.sim.hosts[index].storage.volumes.keys().cloned());
             for name in names
                 .iter()

@@ -9,7 +9,7 @@ use shoal_protocol::peer::message::PeerMessage;
 use shoal_protocol::record::SlotName;
 use shoal_protocol::value::{self, ProvisionalTask, ProvisionalTasks};
 use shoal_protocol::write::Write;
-use shoal_protocol::{Key, Level, ServiceId, Stamp, TaskId, TaskState};
+use shoal_protocol::{Key, ServiceId, Stamp, TaskId, TaskState};
 use shoal_sim::{Options, Scenario, Sim};
 
 use crate::suite::{run_all, run_one};
@@ -50,10 +50,9 @@ fn forty_nodes_with_one_manager_lose_any_node_as_forecast() {
 }
 
 /// Returns a cluster of five with one manager, and a service with a task on each node.
-fn one_manager(level: Level) -> (Sim, BTreeMap<ServiceId, u64>) {
+fn one_manager() -> (Sim, BTreeMap<ServiceId, u64>) {
     let mut sim = Sim::new(Options {
         managers: 1,
-        level,
         ..Options::new(1, 5)
     });
     let wanted = BTreeMap::from([(service(&mut sim, 0, 1, 5), 5)]);
@@ -67,7 +66,7 @@ fn running(sim: &Sim) -> BTreeSet<TaskId> {
 
 #[test]
 fn a_provisional_task_runs_until_its_successor_does() {
-    let (mut sim, wanted) = one_manager(Level::CURRENT);
+    let (mut sim, wanted) = one_manager();
     sim.crash_machine(0);
     sim.run_for(Duration::from_secs(25));
     assert_eq!(running(&sim).len(), 4, "a manager may just be rebooting");
@@ -95,18 +94,6 @@ fn a_provisional_task_keeps_its_container_if_the_lost_node_stays_away() {
 
     settle(&mut sim, &wanted);
     assert!(running(&sim).is_subset(&covered));
-}
-
-#[test]
-fn nothing_starts_without_a_quorum_before_the_upgrade_is_finished() {
-    let (mut sim, _) = one_manager(Level::STANDBY);
-    sim.crash_machine(0);
-    let task = sim.hosts()[1].running().next().unwrap();
-    sim.kill_container(1, task);
-
-    sim.run_for(REACTION);
-
-    assert_eq!(running(&sim).len(), 3);
 }
 
 #[test]

@@ -1,7 +1,6 @@
-//! Turns a safety rule off, and expects a scenario to notice. A lower cluster level lacks the rules of later releases.
+//! Turns a safety rule off, and expects a scenario to notice.
 
 use shoal_control::faults::{Fault, Faults};
-use shoal_protocol::Level;
 use shoal_sim::{Bug, Invariant, Options, Scenario};
 
 use crate::suite::replayed_seed;
@@ -63,7 +62,7 @@ fn a_database_that_starts_empty_is_detected() {
         Scenario::Operator,
         Invariant::NoStartOnEmptyVolume,
         |options| {
-            options.level = Level::STANDBY;
+            options.bug = Some(Bug::VolumesAreUnknown);
         },
     );
 }
@@ -71,7 +70,7 @@ fn a_database_that_starts_empty_is_detected() {
 #[test]
 fn pruned_data_is_detected() {
     assert_detected(Scenario::Operator, Invariant::PruneKeepsData, |options| {
-        options.level = Level::STANDBY;
+        options.bug = Some(Bug::PruneIgnoresServices);
     });
 }
 
@@ -81,7 +80,7 @@ fn a_failover_without_fencing_is_detected() {
         Scenario::Failovers,
         Invariant::FormerPrimaryIsFenced,
         |options| {
-            options.level = Level::STANDBY;
+            options.bug = Some(Bug::WatchdogSleeps);
         },
     );
 }

@@ -9,7 +9,7 @@ use shoal_protocol::peer::lease::LeaseId;
 use shoal_protocol::spec::schedule::INGRESS_NODES_VARIABLE;
 use shoal_protocol::value::{Runs, ServiceObject};
 use shoal_protocol::write::{CredentialsChange, Write, WriteError, Written};
-use shoal_protocol::{Level, ServiceId, TaskId, WallTime};
+use shoal_protocol::{ServiceId, TaskId, WallTime};
 use shoal_sim::{Options, Program, Sim};
 
 const JOB: ServiceId = ServiceId(7);
@@ -367,31 +367,6 @@ fn a_failed_run_keeps_its_task_beyond_the_history_and_only_a_command_starts_anot
 }
 
 #[test]
-fn a_label_from_before_the_upgrade_is_only_a_label() {
-    let sim = Sim::new(Options {
-        level: Level(3),
-        ..Options::new(7, 4)
-    });
-    let mut trial = Trial {
-        sim,
-        started: BTreeMap::new(),
-    };
-    trial
-        .deploy(&job(Program::Job.image(), "* * * * * *"))
-        .unwrap();
-    trial.advance(10);
-    assert_eq!(
-        (trial.times(), &trial.object().runs),
-        (vec!["unscheduled"], &None)
-    );
-    assert!(
-        trial.status().contains("has no effect until"),
-        "{}",
-        trial.status()
-    );
-}
-
-#[test]
 fn a_job_follows_the_ingress_nodes_and_never_gets_an_empty_set() {
     let mut trial = Trial::new(21);
     let label = |trial: &mut Trial, at: usize, is_ingress_node: bool| {
@@ -447,26 +422,4 @@ fn a_job_follows_the_ingress_nodes_and_never_gets_an_empty_set() {
     trial.advance(30);
     assert_eq!(settle(&mut trial), "6 [192.0.2.2]");
     assert!(trial.status().contains("the run of job"));
-}
-
-#[test]
-fn a_job_follows_the_ingress_nodes_only_once_all_nodes_can_read_its_runs() {
-    for (level, has_runs) in [(Level::SCHEDULES, false), (Level::INGRESS_NODES, true)] {
-        let mut sim = Sim::new(Options {
-            level,
-            ..Options::new(7, 3)
-        });
-        sim.submit(0, Write::RaiseLevel { to: level }).unwrap();
-
-        let mut spec = job(Program::Job.image(), "");
-        spec["Labels"] = json!({"shoal.on": "front-doors"});
-        let response = sim.submit(0, shoal_sim::create_from(JOB, &spec));
-
-        let stored = sim.hosts()[0].store().service(JOB);
-        assert_eq!(
-            stored.is_some_and(|job| job.runs.is_some()),
-            has_runs,
-            "{level}: {response:?}"
-        );
-    }
 }

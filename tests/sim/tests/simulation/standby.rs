@@ -9,10 +9,10 @@ use serde_json::{Value, json};
 use shoal_control::core::volumes::with_facts;
 use shoal_control::status::findings::Findings;
 use shoal_control::storage::volumes::{Facts, health, promotion};
+use shoal_protocol::ServiceId;
 use shoal_protocol::docker_api::LossOutcome;
 use shoal_protocol::volume::{VolumeCheck, VolumeRecord};
 use shoal_protocol::write::Write;
-use shoal_protocol::{Level, ServiceId};
 use shoal_sim::volumes::Volume;
 use shoal_sim::{Coverage, Options, Sim, Situation};
 
@@ -141,7 +141,7 @@ impl Run {
         if let Some(Ok((_, changes))) =
             self.decide(host, |facts| promotion::by_request(facts, &request, now))
         {
-            self.sim.request(host, Write::update_volumes(changes));
+            self.sim.request(host, Write::UpdateVolumes { changes });
         }
     }
 
@@ -456,24 +456,9 @@ fn a_cluster_that_forgot_a_move_names_both_volumes_and_promotes_no_copy() {
     let now = run.sim.now().wall;
     let planned = run.decide(0, |facts| promotion::by_request(facts, &request, now));
     let (_, changes) = planned.unwrap().unwrap();
-    run.sim.request(0, Write::update_volumes(changes));
+    run.sim.request(0, Write::UpdateVolumes { changes });
     run.advance(20);
     assert_eq!(run.writers(), [current]);
     let rows = &run.sim.hosts()[current].storage.volumes["db"].rows;
     assert_eq!(rows.len() as u64, run.rows);
-}
-
-#[test]
-fn a_standby_is_refused_before_the_upgrade_is_finished() {
-    let mut sim = Sim::new(Options {
-        level: Level(3),
-        ..Options::new(3, 1)
-    });
-    let request = sim.request(0, create("wait", &[]));
-    sim.run_for(Duration::from_secs(20));
-    assert!(
-        format!("{:?}", sim.response(request)).contains("shoal upgrade finish"),
-        "{:?}",
-        sim.response(request)
-    );
 }

@@ -3,6 +3,7 @@
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
+use shoal_protocol::Level;
 use shoal_tests::lab::{Driver, Lab};
 use shoal_tests::released::{
     Contents, Release, populate, since_0_4, since_0_6, since_0_7, surface,
@@ -11,11 +12,11 @@ use shoal_tests::wait::wait_until;
 
 use crate::{WAIT, check, cluster};
 
-/// Lines of earlier surfaces that this version does not have, with the reason. They begin with these words.
+/// Lines of the previous surface that this version does not have, with the reason. They begin with these words.
 const CORRECTED: [(&str, &str); 2] = [
     (
-        "shoal network create x exits with 1",
-        "since 0.2, a network without a driver is one of the node",
+        "metric shoal_document_",
+        "since 0.8, these metrics have only their names with 'state'",
     ),
     (
         "flag shoal stack deploy --run-old-migrations",
@@ -44,6 +45,21 @@ fn check_release(lab: &Lab, release: &Release) -> Result<()> {
     }
     populate::settle(lab)?;
 
+    // An older cluster has no way back, so its level rises by itself.
+    let level = if release.is_previous() {
+        Level::OLDEST
+    } else {
+        Level::CURRENT
+    };
+    wait_until(&format!("the cluster is at {level}"), WAIT, || {
+        Ok(lab
+            .node(1)
+            .shoal()
+            .ok(&["upgrade", "--format", "{{.Level}}"])?
+            .trim()
+            == level.to_string())
+    })?;
+
     let wanted = release.lines("stored.txt")?;
     let found = surface::stored(lab)?;
     let lost: Vec<&String> = wanted.difference(&found).collect();
@@ -61,6 +77,20 @@ fn check_release(lab: &Lab, release: &Release) -> Result<()> {
         since_0_7::fail_release(lab)?;
     }
 
+    if release.is_previous() {
+        check_surface(lab, release)?;
+    }
+
+    if release.contents() >= Contents::Since0_4 {
+        since_0_4::check(lab)?;
+    }
+    if release.contents() >= Contents::Since0_6 {
+        since_0_6::check(lab)?;
+    }
+    Ok(())
+}
+
+fn check_surface(lab: &Lab, release: &Release) -> Result<()> {
     let offered = release.lines("surface.txt")?;
     ensure!(
         offered.len() > 1000,
@@ -78,12 +108,6 @@ fn check_release(lab: &Lab, release: &Release) -> Result<()> {
         Ok(true)
     })?;
 
-    if release.contents() >= Contents::Since0_4 {
-        since_0_4::check(lab)?;
-    }
-    if release.contents() >= Contents::Since0_6 {
-        since_0_6::check(lab)?;
-    }
     Ok(())
 }
 

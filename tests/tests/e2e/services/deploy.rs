@@ -168,8 +168,7 @@ fn life_cycle(lab: &Lab) -> Result<()> {
     )?;
     let planned = deploy(&["--dry-run", "--prune"])?;
     ensure!(
-        planned
-            == "update service st_web: Mode.Replicated.Replicas: 2 -> 3\nremove service st_late\n",
+        planned == "update service st_web: deploy.replicas: 2 -> 3\nremove service st_late\n",
         "{planned}"
     );
 

@@ -99,7 +99,7 @@ fn import(lab: &Lab, dir: &Path) -> Result<()> {
     );
     ensure!(shoal.ok(&import)?.is_empty(), "something is left to do");
     let changes = shell("shoal stack deploy --dry-run --resolve-image never -c stack.yml shop")?;
-    let want = "update service shop_db: Labels.shoal.on-node-loss: \"wait\" -> null";
+    let want = "update service shop_db: deploy.labels.shoal.on-node-loss is removed";
     ensure!(
         matches!(
             Vec::from_iter(changes.lines())[..],

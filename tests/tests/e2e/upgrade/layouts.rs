@@ -4,7 +4,7 @@ use anyhow::{Context, Result, ensure};
 use shoal_tests::lab::{Driver, Lab, bin_dir, released_programs};
 use shoal_tests::wait::wait_until;
 
-use super::{V0_7, containers, replace};
+use super::{PREVIOUS, containers, replace};
 use crate::services::deploy::laptop::Laptop;
 use crate::{WAIT, check, cluster, load_busybox, load_image_with_volume};
 
@@ -29,7 +29,7 @@ const WRITERS: [&str; 9] = [
 #[test]
 #[ignore = "needs root"]
 fn each_layout_of_0_7_keeps_its_data_with_the_line_that_the_refusal_names() -> Result<()> {
-    let old = released_programs(V0_7)?;
+    let old = released_programs(PREVIOUS)?;
     let cluster = cluster(2, Driver::Embedded, |config| {
         config.bin_dir = old;
         config.managers = Some(1);

@@ -6,7 +6,7 @@ use anyhow::Result;
 use shoal_tests::lab::{Driver, Lab, bin_dir, released_programs};
 use shoal_tests::wait::wait_until;
 
-use super::{V0_5, replace};
+use super::{PREVIOUS, replace};
 use crate::{START_WAIT, WAIT, check, cluster, serve, wait_healthy};
 
 const REPLICAS: usize = 3;
@@ -14,7 +14,7 @@ const REPLICAS: usize = 3;
 #[test]
 #[ignore = "needs root"]
 fn a_mixed_cluster_converges_whichever_version_holds_the_lease() -> Result<()> {
-    let old = released_programs(V0_5)?;
+    let old = released_programs(PREVIOUS)?;
     let cluster = cluster(3, Driver::Embedded, |config| {
         config.managers = Some(1);
         config.bin_dir = old.clone();

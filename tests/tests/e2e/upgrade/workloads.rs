@@ -11,7 +11,7 @@ use shoal_tests::shoal::text;
 use shoal_tests::standby::wait_for_copies;
 use shoal_tests::wait::{wait_for, wait_until};
 
-use super::{V0_3, V0_4, V0_5, V0_6, containers, replace};
+use super::{PREVIOUS, containers, replace};
 use crate::{CREATE, WAIT, check, cluster};
 
 const SITE: &str = "site.lan";
@@ -20,37 +20,8 @@ const REMOTE_SITE: &str = "db.lan";
 
 #[test]
 #[ignore = "needs root"]
-fn workloads_of_0_3_with_roles_go_forward_and_back_with_no_container_replaced() -> Result<()> {
-    let old = released_programs(V0_3)?;
-    let cluster = cluster(3, Driver::Embedded, |config| {
-        config.use_roles();
-        config.bin_dir = old.clone();
-    })?;
-    cluster.form()?;
-    cluster.load_image()?;
-    check(&cluster, go_forward_and_back(&cluster, &old, &bin_dir()?))
-}
-
-#[test]
-#[ignore = "needs root"]
-fn workloads_of_0_4_on_peers_go_forward_and_back_with_no_container_replaced() -> Result<()> {
-    on_peers_of(V0_4)
-}
-
-#[test]
-#[ignore = "needs root"]
-fn workloads_of_0_5_on_peers_go_forward_and_back_with_no_container_replaced() -> Result<()> {
-    on_peers_of(V0_5)
-}
-
-#[test]
-#[ignore = "needs root"]
-fn workloads_of_0_6_on_peers_go_forward_and_back_with_no_container_replaced() -> Result<()> {
-    on_peers_of(V0_6)
-}
-
-fn on_peers_of(release: &str) -> Result<()> {
-    let old = released_programs(release)?;
+fn workloads_on_three_peers_go_forward_and_back_with_no_container_replaced() -> Result<()> {
+    let old = released_programs(PREVIOUS)?;
     let cluster = cluster(3, Driver::Embedded, |config| config.bin_dir = old.clone())?;
     cluster.form()?;
     cluster.load_image()?;
@@ -90,7 +61,6 @@ fn go_forward_and_back(lab: &Lab, old: &Path, new: &Path) -> Result<()> {
 fn create_site(lab: &Lab) -> Result<TlsClient> {
     let shoal = lab.node(1).shoal();
     let route = format!("--http={SITE}:80,tls=internal");
-    // Versions before 0.5 ignore the label.
     let site = [
         "--name=site",
         "--replicas=3",

@@ -25,11 +25,10 @@ pub(super) struct Baseline {
     pub(super) quorum: bool,
     agree: bool,
     ready_nodes: BTreeSet<String>,
-    warnings: usize,
-    /// The keys of these warnings; `None` if the daemon does not report them.
-    problems: Option<BTreeSet<String>>,
-    /// The under-replicated services; `None` if the daemon does not report them.
-    lacking_services: Option<BTreeSet<String>>,
+    /// The keys of the problems.
+    problems: BTreeSet<String>,
+    /// The under-replicated services.
+    lacking_services: BTreeSet<String>,
 }
 
 impl Baseline {
@@ -42,14 +41,12 @@ impl Baseline {
             quorum: status.quorum,
             agree: status.agree,
             ready_nodes: ready.map(|node| node.id.clone()).collect(),
-            warnings: status.warnings.len(),
-            problems: has_keys(status).then(|| keys.collect()),
-            lacking_services: status.services.as_ref().map(|services| {
-                services
-                    .iter()
-                    .map(|service| service.name.clone())
-                    .collect()
-            }),
+            problems: keys.collect(),
+            lacking_services: status
+                .services
+                .iter()
+                .map(|service| service.name.clone())
+                .collect(),
         }
     }
 
@@ -69,32 +66,20 @@ impl Baseline {
         if self.agree && !now.agree {
             return Some("the nodes are not in sync".to_owned());
         }
-        if let Some(warning) = self.new_warning(now) {
-            return Some(warning);
+        if let Some(new) = now
+            .problems
+            .iter()
+            .find(|problem| !self.problems.contains(&problem.key))
+        {
+            return Some(new.message.clone());
         }
 
-        let already_lacking = self.lacking_services.as_ref()?;
-        let mut services = now.services.iter().flatten();
-        let service = services.find(|service| !already_lacking.contains(&service.name))?;
+        let mut services = now.services.iter();
+        let service = services.find(|service| !self.lacking_services.contains(&service.name))?;
         Some(format!(
             "service {} lacks tasks: {}",
             service.name, service.reason
         ))
-    }
-
-    fn new_warning(&self, now: &StatusReport) -> Option<String> {
-        if let Some(known) = &self.problems
-            && has_keys(now)
-        {
-            let new = now
-                .problems
-                .iter()
-                .find(|problem| !known.contains(&problem.key))?;
-            return Some(new.message.clone());
-        }
-
-        // Without keys, only the counts can be compared, as the texts differ between versions and contain ages.
-        (now.warnings.len() > self.warnings).then(|| now.warnings.join("; "))
     }
 
     /// Returns the baseline that an interrupted upgrade has stored.
@@ -134,9 +119,4 @@ impl Baseline {
             result => result,
         }
     }
-}
-
-/// Reports whether the daemon provides a key for each of its warnings.
-fn has_keys(status: &StatusReport) -> bool {
-    status.problems.len() == status.warnings.len()
 }

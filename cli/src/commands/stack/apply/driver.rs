@@ -1,4 +1,4 @@
-//! Drives an [`Execution`] in a cluster that cannot: observes the stack, and performs the operations that it asks for.
+//! Drives an [`Execution`] that is too large for the cluster: observes the stack, and performs the operations that it asks for.
 //! Decides nothing. After an interruption, the changes so far stay.
 
 use std::time::Duration;
@@ -12,7 +12,6 @@ use shoal_release::{
 use tokio::time::sleep;
 
 use super::handover::Holds;
-use super::legacy_handover::{self, LegacyHandover};
 use super::{Executor, Made, check_volumes, failed};
 use crate::commands::route::deployed::Checker;
 use crate::commands::stack::migrate_data;
@@ -89,14 +88,8 @@ impl Driver<'_> {
 
     /// Like [`Self::run_until`], but returns after a signal, so that the holds are ended.
     async fn write_until(&mut self, is_done: impl Fn(&Report) -> bool) -> Result<(), CliError> {
-        if self.execution.plan().has_holds {
-            self.executor
-                .lock
-                .until_interrupted(self.run_until(is_done))
-                .await
-        } else {
-            self.run_until(is_done).await
-        }
+        let lock = self.executor.lock;
+        lock.until_interrupted(self.run_until(is_done)).await
     }
 
     async fn run_until(&mut self, is_done: impl Fn(&Report) -> bool) -> Result<(), CliError> {
@@ -113,11 +106,6 @@ impl Driver<'_> {
             }
 
             match next {
-                Next::Perform(Operation::Write(write))
-                    if legacy_handover::is_needed(self.execution.plan(), write.step) =>
-                {
-                    self.hand_over(&write).await?;
-                }
                 Next::Perform(operation) => {
                     self.tell().await?;
                     let result = self.perform(&operation).await;
@@ -189,25 +177,6 @@ impl Driver<'_> {
             }
             Context::Alone => executor.write_service(edit, plan.purpose).await,
         }
-    }
-
-    /// Performs a write that is several requests, which cannot be repeated as one.
-    async fn hand_over(&mut self, write: &ServiceWrite) -> Result<(), CliError> {
-        let handover = LegacyHandover {
-            executor: self.executor,
-            plan: self.execution.plan(),
-            states: &self.states,
-            write,
-        };
-        self.response = Some(match handover.run().await {
-            Ok(()) => Response::Done,
-            Err(error) if error.is_outage() || matches!(error, CliError::Exited(_)) => {
-                return Err(error);
-            }
-            Err(error) => Response::Refused(error.to_string()),
-        });
-        self.expect_write(write);
-        Ok(())
     }
 
     /// Counts a step as done for the message after Ctrl-C. The daemon completes a write even if its response cannot arrive.

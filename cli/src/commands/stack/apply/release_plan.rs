@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use shoal_compose::Condition;
-use shoal_protocol::Level;
 use shoal_protocol::spec::FailureAction;
 use shoal_protocol::spec::schedule::Schedule;
 use shoal_release::{Change, Dependency, Need, Pull, Purpose, RouteRules, Step};
@@ -39,8 +38,6 @@ impl Executor<'_> {
                 Purpose::Deployment
             },
             skips_checks: self.args.skip_checks,
-            has_holds: self.cluster.has_level(Level::RELEASES),
-            has_exclusion: self.cluster.has_level(Level::MOUNTED_DATA),
             is_detached: self.args.detach,
             timeout: self.args.limit(),
             outage_max: Some(OUTAGE_MAX),
@@ -109,9 +106,7 @@ impl Executor<'_> {
         self.plan.services.iter().filter(|step| {
             let spec = &step.spec;
             let is_new = step.action != Action::Keep || self.plan.release.has_member(&spec.name);
-            let is_idle = matches!(Schedule::of(spec), Ok(Some(_)))
-                || (is_new && spec.tasks_at_once() == Some(0));
-            is_idle && self.cluster.has_level(Level::RELEASES)
+            matches!(Schedule::of(spec), Ok(Some(_))) || (is_new && spec.tasks_at_once() == Some(0))
         })
     }
 
@@ -163,9 +158,6 @@ impl Executor<'_> {
                 },
                 is_required: dependency.is_required,
             });
-        }
-        if self.args.detach && !self.is_submitted() {
-            return dependencies;
         }
 
         for name in &step.needs {

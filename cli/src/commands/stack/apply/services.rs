@@ -85,7 +85,7 @@ impl Executor<'_> {
     ) -> Result<(), CliError> {
         let (auth, resolve_image) = self.registry_options(edit, purpose).await?;
         let (auth, spec) = (auth.as_deref(), &edit.spec);
-        let planned = self.plan.is_reviewed && purpose != Purpose::Undo;
+        let planned = purpose != Purpose::Undo;
 
         let Some((id, version)) = &edit.target else {
             let path = format!("/services/create?planned={planned}");

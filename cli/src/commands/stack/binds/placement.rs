@@ -26,7 +26,7 @@ const HOST_NETWORK: &str = "host network";
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PlacementError {
     #[error(
-        "failed to mount {path} in {service}: node {node} may have its data, but is down or runs an older version; \
+        "failed to mount {path} in {service}: node {node} may have its data, but does not respond; \
          bring that node back, or create the directory on the node that should hold it"
     )]
     NodeUnreachable {
@@ -171,19 +171,17 @@ impl Group {
         }
     }
 
-    /// Ties the services to their node, and returns the nodes for each new directory. A daemon before 0.5
-    /// gives no `choice`, in which case the first candidate is used.
+    /// Ties the services to their node, and returns the nodes for each new directory.
     pub(super) fn pin(
         self,
         stack: &mut Stack,
-        choice: Option<&NodeChoice>,
+        choice: &NodeChoice,
     ) -> Result<Vec<(String, String)>, PlacementError> {
-        let id = match (&self.nodes, choice) {
-            (Nodes::All(nodes), _) => return Ok(self.storage_on(nodes)),
-            (Nodes::Bound(node), _) => node.clone(),
-            (Nodes::Candidates(candidates), None) => candidates[0][0].clone(),
-            (Nodes::Candidates(_), Some(choice)) if !choice.node.is_empty() => choice.node.clone(),
-            (Nodes::Candidates(_), Some(choice)) => {
+        let id = match &self.nodes {
+            Nodes::All(nodes) => return Ok(self.storage_on(nodes)),
+            Nodes::Bound(node) => node.clone(),
+            Nodes::Candidates(_) if !choice.node.is_empty() => choice.node.clone(),
+            Nodes::Candidates(_) => {
                 let names = self
                     .services
                     .iter()

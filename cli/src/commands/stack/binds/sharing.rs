@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use shoal_compose::Stack;
-use shoal_protocol::Level;
 use shoal_protocol::spec::volume_sharing::{PER_REPLICA, SHARED, VOLUMES, label_value};
 use shoal_protocol::spec::{NodeNetwork, PublishMode, ServiceSpec};
 
@@ -37,9 +36,6 @@ pub(super) fn label(
     cluster: &Cluster,
 ) -> Result<BTreeSet<String>, SharingError> {
     let mut implied = BTreeSet::new();
-    if cluster.level.is_some_and(|level| level < Level::DATA_RULES) {
-        return Ok(implied);
-    }
 
     for spec in stack.services.iter_mut().map(|service| &mut service.spec) {
         let running = cluster.spec(&spec.name);

@@ -30,9 +30,8 @@ pub(crate) struct Source {
     pub(crate) writable_targets: Vec<String>,
     /// What the client has at the path, or the reason why that cannot be sent.
     pub(crate) local: Result<Vec<Entry>, String>,
-    /// The same as an archive, or the reason why it is too large for one. `None` while some nodes cannot unpack
-    /// archives.
-    pub(crate) archive: Option<Result<Vec<u8>, String>>,
+    /// The same as an archive, or the reason why there is none.
+    pub(crate) archive: Result<Vec<u8>, String>,
     /// The archives that replace a large one, each with a group of its files.
     pub(crate) groups: Vec<Vec<u8>>,
 }
@@ -67,7 +66,7 @@ pub(crate) fn sources(stack: &Stack) -> Sources {
                 mounts: Vec::new(),
                 writable_targets: Vec::new(),
                 local: Ok(Vec::new()),
-                archive: None,
+                archive: Err("it has not been read".to_owned()),
                 groups: Vec::new(),
             };
             let source = sources.entry(path).or_insert(new);
@@ -220,7 +219,7 @@ impl Source {
 
     /// Returns the archive, if the source can be sent as one.
     pub(super) fn packed(&self) -> Option<&[u8]> {
-        self.archive.as_ref()?.as_deref().ok()
+        self.archive.as_deref().ok()
     }
 
     pub(super) fn is_writable(&self) -> bool {

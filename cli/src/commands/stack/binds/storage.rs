@@ -8,16 +8,12 @@ use std::fmt;
 use std::path::Path;
 
 use shoal_compose::Stack;
-use shoal_protocol::Level;
 use shoal_protocol::docker_api::Node;
-use shoal_protocol::object::DATA_BYTES_LIMIT;
 use shoal_protocol::spec::file::FILES_MAX;
 use shoal_protocol::spec::mount::{MountKind, clean_path};
 use shoal_protocol::spec::{Mount, ServiceSpec};
-use shoal_protocol::text::units::bytes_size;
 
 use super::BindError;
-use super::local::{SETTINGS_BYTES_MAX, SETTINGS_FILES_MAX};
 use super::source::{Content, Source, Sources, base_name, nested, object_name, parents};
 use crate::commands::stack::cluster::Cluster;
 
@@ -568,7 +564,7 @@ impl Chooser<'_> {
         let some_lack_it = presence.contains(&false);
 
         if self.cluster.nodes_with(&source.path).is_empty() {
-            // Daemons before 0.3 do not report paths, and the node for a service may not have joined yet.
+            // No node may have responded, and the node for a service may not have joined yet.
             return self.cluster.paths.is_empty() || !source.is_in_project() && !some_lack_it;
         }
 
@@ -598,16 +594,7 @@ fn is_read_only_files(source: &Source) -> bool {
 }
 
 fn unsendable_cause(source: &Source) -> String {
-    match (&source.local, &source.archive) {
-        (Err(cause), _) | (_, Some(Err(cause))) => cause.clone(),
-        (Ok(_), Some(Ok(_)) | None) => format!(
-            "until all nodes have shoal {}, a source needs :ro, and may have {SETTINGS_FILES_MAX} files of less than {} \
-             each and {} in all, and links only to its own files",
-            Level::SENT_FILES,
-            bytes_size(DATA_BYTES_LIMIT as u64),
-            bytes_size(SETTINGS_BYTES_MAX)
-        ),
-    }
+    source.archive.as_ref().err().cloned().unwrap_or_default()
 }
 
 /// How a volume holds its source. It is part of the name, so that every client mounts the volume in the same way.

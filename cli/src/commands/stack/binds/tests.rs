@@ -68,7 +68,7 @@ fn a_mount_becomes_what_its_source_needs() {
         ("/nowhere/x:/x", "other", "", "bind /x, node.id==n1"),
         ("/proc:/x", "other", "n1 n2", "bind /x"),
     ] {
-        let mut fixture = Fixture::upgraded();
+        let mut fixture = Fixture::new();
         fixture.write(local, "text");
         let source = fixture.path(mount.split(':').next().unwrap().trim_start_matches("./"));
         fixture.host_paths = nodes
@@ -129,7 +129,7 @@ fn replicas_share_a_volume_unless_the_file_contradicts_that() {
             Ok(false),
         ),
     ] {
-        match (Fixture::upgraded().plan(&with_volume(keys)), want) {
+        match (Fixture::new().plan(&with_volume(keys)), want) {
             (Ok(plan), Ok(shares)) => {
                 assert_eq!(plan.services[0].spec.shares_volumes(), shares, "{keys}");
                 assert_eq!(plan.implied_sharing.contains("s_a"), shares, "{keys}");
@@ -150,7 +150,7 @@ fn replicas_that_have_separate_volumes_keep_them_only_by_a_label() {
         ("shoal.volumes: shared", "n1", false),
         ("shoal.volumes: shared", "n1 n2", true),
     ] {
-        let mut fixture = Fixture::upgraded();
+        let mut fixture = Fixture::new();
         fixture.deploy(&with_volume("scale: 3"));
         let deployed = fixture.cluster.services.get_mut("s_a").unwrap();
         deployed.spec.labels.remove("shoal.volumes");
@@ -171,7 +171,7 @@ fn replicas_that_have_separate_volumes_keep_them_only_by_a_label() {
 
 #[test]
 fn the_plan_names_a_device_or_label_that_no_node_has() {
-    let refusal = Fixture::upgraded()
+    let refusal = Fixture::new()
         .plan(&file(&["/dev/dri:/dev/dri"]))
         .err()
         .unwrap();
@@ -179,7 +179,7 @@ fn the_plan_names_a_device_or_label_that_no_node_has() {
         refusal.contains("/dev/dri in s_a: no node has it"),
         "{refusal}"
     );
-    let plan = Fixture::upgraded()
+    let plan = Fixture::new()
         .plan("services: {a: {image: i, deploy: {placement: {constraints: [node.labels.a==b]}}}}");
     assert!(plan.unwrap().warnings[0].contains("no node satisfies node.labels.a==b"));
 }
@@ -198,7 +198,7 @@ fn another_client_finds_the_same_data_and_never_sends_its_own_unasked() {
     for is_on_node in [false, true] {
         for local in ["other", "pg/PG_VERSION", "pg/notes"] {
             for up in [vec!["n1", "n2"], vec!["n1"]] {
-                let mut fixture = Fixture::upgraded();
+                let mut fixture = Fixture::new();
                 fixture
                     .host_paths
                     .extend(is_on_node.then(|| ("n2".to_owned(), fixture.path("pg"))));
@@ -207,7 +207,7 @@ fn another_client_finds_the_same_data_and_never_sends_its_own_unasked() {
                 fixture.write(local, "of a developer");
                 fixture.up = up;
                 match fixture.plan(&file(&["./pg:/pg"])) {
-                    Ok(plan) => assert_eq!((local, plan.describe(false)), ("other", Vec::new())),
+                    Ok(plan) => assert_eq!((local, plan.describe()), ("other", Vec::new())),
                     Err(refusal) => assert!(
                         local != "other" && refusal.contains("your files"),
                         "{is_on_node}, {local}: {refusal}"
@@ -221,7 +221,7 @@ fn another_client_finds_the_same_data_and_never_sends_its_own_unasked() {
 #[test]
 fn a_directory_on_a_node_is_found_after_its_service_or_target_was_renamed() {
     for (mounts, service) in [(&["./pg:/new"][..], "s_a"), (&["", "./pg:/pg"], "s_b")] {
-        let mut fixture = Fixture::upgraded();
+        let mut fixture = Fixture::new();
         let path = fixture.path("pg");
         fixture.host_paths.push(("n2".to_owned(), path.clone()));
         fixture.deploy(&file(&["./pg:/pg"]));
@@ -242,7 +242,7 @@ fn a_directory_on_a_node_is_found_after_its_service_or_target_was_renamed() {
 #[test]
 fn a_bind_mount_of_an_older_version_stays_if_a_node_has_its_source() {
     for (nodes, want) in [(&["n2"][..], "bind /x"), (&[], "volume /x")] {
-        let mut fixture = Fixture::upgraded();
+        let mut fixture = Fixture::new();
         let up = std::mem::take(&mut fixture.up);
         fixture.deploy(&file(&["./x:/x"]));
         fixture.up = up;
@@ -257,7 +257,7 @@ fn a_bind_mount_of_an_older_version_stays_if_a_node_has_its_source() {
 
 #[test]
 fn services_that_share_storage_are_pinned_to_the_node_that_has_some() {
-    let mut fixture = Fixture::upgraded();
+    let mut fixture = Fixture::new();
     fixture
         .cluster
         .volumes
@@ -275,7 +275,7 @@ fn services_that_share_storage_are_pinned_to_the_node_that_has_some() {
 
 #[test]
 fn nested_directories_show_the_same_files_whichever_came_first() {
-    let mut fixture = Fixture::upgraded();
+    let mut fixture = Fixture::new();
     fixture.deploy(&file(&["./data/db:/db"]));
     fixture.deploy(&file(&["./data/db:/db", "./data:/all"]));
     assert_eq!(summary(&fixture, "s_b"), "volume /all, volume /all/db");
@@ -292,7 +292,7 @@ fn nested_directories_show_the_same_files_whichever_came_first() {
 #[test]
 fn a_directory_is_not_created_while_its_data_may_be_elsewhere() {
     let file = file(&["/nowhere/x:/x"]);
-    let mut fixture = Fixture::upgraded();
+    let mut fixture = Fixture::new();
     fixture.up = vec!["n2"];
     assert!(
         fixture
@@ -331,7 +331,7 @@ fn a_directory_is_not_created_while_its_data_may_be_elsewhere() {
 #[test]
 fn a_missing_path_that_nobody_writes_is_left_out_until_a_node_has_it() {
     let file = file(&["/nowhere/timezone:/etc/timezone:ro"]);
-    let mut fixture = Fixture::upgraded();
+    let mut fixture = Fixture::new();
     let warnings = fixture.plan(&file).unwrap().warnings;
     assert!(
         warnings[0].starts_with("/nowhere/timezone is not mounted"),
@@ -349,7 +349,7 @@ fn a_missing_path_that_nobody_writes_is_left_out_until_a_node_has_it() {
 
 #[test]
 fn a_directory_that_was_deployed_without_files_gets_them_only_with_rw() {
-    let mut fixture = Fixture::upgraded();
+    let mut fixture = Fixture::new();
     let volume = object_name("s", "./config");
     fixture.deploy(&file(&["./config:/config"]));
     fixture.write("config/app.conf", "text");
@@ -379,7 +379,7 @@ fn a_directory_that_was_deployed_without_files_gets_them_only_with_rw() {
 #[test]
 fn a_checkout_without_the_files_of_a_read_only_mount_does_not_empty_it() {
     let file = file(&["./certs:/certs:ro"]);
-    let mut fixture = Fixture::upgraded();
+    let mut fixture = Fixture::new();
     fixture.write("certs/key", "text");
     fixture.deploy(&file);
 
@@ -391,7 +391,7 @@ fn a_checkout_without_the_files_of_a_read_only_mount_does_not_empty_it() {
 #[test]
 fn a_reader_keeps_what_was_written_when_the_writer_leaves() {
     for (is_unwritten, want) in [(false, "merged"), (true, "tmpfs secrets")] {
-        let mut fixture = Fixture::upgraded();
+        let mut fixture = Fixture::new();
         fixture.write("site/index", "text");
         fixture.deploy(&file(&["./site:/site:ro", "./site:/site"]));
         fixture.cluster.known_volumes.push(KnownVolume {
@@ -418,7 +418,7 @@ fn a_mount_of_the_engines_files_names_what_to_use_without_it() {
         ),
         ("/var/lib/docker/volumes:/volumes", "by their names"),
     ] {
-        let mut fixture = Fixture::upgraded();
+        let mut fixture = Fixture::new();
         for node in &mut fixture.cluster.nodes {
             node.description.engine.plugins = vec![Plugin {
                 name: "embedded".to_owned(),
@@ -431,22 +431,9 @@ fn a_mount_of_the_engines_files_names_what_to_use_without_it() {
 }
 
 #[test]
-fn files_that_cannot_be_sent_are_refused() {
+fn a_sent_file_that_has_gone_missing_is_refused() {
     let mut fixture = Fixture::new();
-    fixture.write("large/a", &"x".repeat(1 << 20));
-    assert!(
-        fixture
-            .plan(&file(&["./large:/x:ro"]))
-            .unwrap_err()
-            .contains("shoal volume restore s_large-")
-    );
     fixture.write("key", "text");
-    assert!(
-        fixture
-            .plan(&file(&["./key:/key"]))
-            .unwrap_err()
-            .contains("needs :ro")
-    );
     fixture.deploy(&file(&["./key:/key:ro, ./old:/x"]));
     fixture.project = tempfile::tempdir().unwrap();
     assert!(
@@ -528,7 +515,7 @@ fn a_mount_without_ro_keeps_its_writes_whatever_its_names() {
         (&["./x/a:/a:ro", "./x:/x"], "x/a", "merged"),
         (&["./x/a:/a:ro", "./x:/x, ./x/a:/x/a:ro"], "x/a", "secrets"),
     ] {
-        let mut fixture = Fixture::upgraded();
+        let mut fixture = Fixture::new();
         fixture.write(local, "text");
         let plan = fixture.plan(&file(mounts)).unwrap();
         let advises_ro = plan
@@ -556,7 +543,7 @@ fn a_mount_without_ro_keeps_its_writes_whatever_its_names() {
 
 #[test]
 fn a_large_source_and_its_edits_are_sent_in_parts() {
-    let mut fixture = Fixture::upgraded();
+    let mut fixture = Fixture::new();
     let file = file(&["./a.jar:/a.jar:ro, ./a.jar:/b.jar:ro"]);
     write_random(&fixture, "a.jar", 2_000_000);
     fixture.deploy(&file);
@@ -585,7 +572,7 @@ fn many_files_are_sent_as_archives() {
         (70, "copy copy"),
         (500, "copy copy"),
     ] {
-        let mut fixture = Fixture::upgraded();
+        let mut fixture = Fixture::new();
         for number in 0..files_each {
             fixture.write(&format!("x/{number}"), "text");
             fixture.write(&format!("y/{number}"), "text");
@@ -600,7 +587,7 @@ fn many_files_are_sent_as_archives() {
 #[test]
 fn files_that_are_deployed_without_a_volume_get_one_only_with_rw() {
     for (mount, local) in [("./a:/a", "a"), ("./x:/etc/x", "x/a")] {
-        let mut fixture = Fixture::upgraded();
+        let mut fixture = Fixture::new();
         fixture.write(local, "text");
         fixture.deploy(&file(&[&format!("{mount}:ro")]));
 
@@ -618,7 +605,7 @@ fn files_that_are_deployed_without_a_volume_get_one_only_with_rw() {
 
 #[test]
 fn a_file_that_was_missing_at_first_arrives_later() {
-    let mut fixture = Fixture::upgraded();
+    let mut fixture = Fixture::new();
     let file = file(&["./app.conf:/etc/app.conf"]);
     fixture.deploy(&file);
     fixture.write("app.conf", "text");
@@ -628,7 +615,7 @@ fn a_file_that_was_missing_at_first_arrives_later() {
 
 #[test]
 fn an_archive_has_only_the_mount_point_of_a_source_within_it() {
-    let mut fixture = Fixture::upgraded();
+    let mut fixture = Fixture::new();
     fixture.write("app/a", "text");
     fixture.write("app/uploads/b", "data");
     fixture.deploy(&file(&["./app:/app", "./app/uploads:/uploads"]));
@@ -646,7 +633,7 @@ const IN_HOST_NETWORK: &str = "services:
 #[test]
 fn services_in_the_hosts_network_share_a_node_and_move_together() {
     let nodes = |fixture: &Fixture| ["s_a", "s_b", "s_c", "s_d"].map(|name| summary(fixture, name));
-    let mut fixture = Fixture::upgraded();
+    let mut fixture = Fixture::new();
     let lines = fixture.deploy(IN_HOST_NETWORK);
     assert!(lines[0].contains("s_a, s_b stay on node n1"), "{lines:?}");
     assert_eq!(nodes(&fixture), ["node.id==n1", "node.id==n1", "", ""]);
@@ -668,11 +655,11 @@ fn services_in_the_hosts_network_obey_constraints_and_stay_apart_once_deployed_s
         };
         format!("services: {{a: {}, b: {}}}", service(a), service(b))
     };
-    let mut fixture = Fixture::upgraded();
+    let mut fixture = Fixture::new();
     fixture.deploy(&constrained("", "node.hostname==n2"));
     assert_eq!(summary(&fixture, "s_a"), "node.id==n2");
 
-    let mut fixture = Fixture::upgraded();
+    let mut fixture = Fixture::new();
     fixture.deploy(&constrained("node.hostname==n1", "node.hostname==n2"));
     assert_eq!(summary(&fixture, "s_a"), "node.hostname==n1");
     let plan = fixture.plan(&constrained("", "")).unwrap();

@@ -106,15 +106,10 @@ impl Images {
         // Nodes that lacked the lower layers, or that have joined since the upload, get a copy from the manager.
         for name in &self.names {
             let path = format!("/shoal/images/distribute?image={}", escape(name));
-            match client.upload(Method::POST, &path, tokio::io::empty()).await {
-                Ok(response) => warn(&decode::<Vec<String>>(&response)?),
-                Err(CliError::Daemon {
-                    status: 404 | 501, ..
-                }) => warn(&[format!(
-                    "new nodes may lack image {name}, as this manager is too old to copy it to them; upgrade it"
-                )]),
-                Err(error) => return Err(error),
-            }
+            let response = client
+                .upload(Method::POST, &path, tokio::io::empty())
+                .await?;
+            warn(&decode::<Vec<String>>(&response)?);
         }
         Ok(())
     }

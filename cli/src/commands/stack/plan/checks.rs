@@ -204,37 +204,10 @@ fn check_service(spec: &ServiceSpec, stack: &str, cluster: &Cluster) -> Result<(
 
 /// Fails if a service uses a feature that the cluster's level does not have yet.
 fn check_level(spec: &ServiceSpec, cluster: &Cluster) -> Result<(), LevelTooLow> {
-    let Some(level) = cluster.level else {
-        return Ok(());
-    };
-
-    for feature in labels::new_features(spec, cluster.spec(&spec.name)) {
-        level.require(feature.level, feature.name)?;
+    match spec.task_template.container_spec.host_namespace() {
+        Some(setting) => cluster.level.require(Level::HOST_NAMESPACES, setting),
+        None => Ok(()),
     }
-    let container = &spec.task_template.container_spec;
-    if !container.secret_variables().is_empty() {
-        level.require(Level::RELEASES, "a variable from a secret")?;
-    }
-    if let Some(setting) = container.extended_setting() {
-        level.require(Level::EXTENDED_SETTINGS, setting)?;
-    }
-    if !container.device_requests.is_empty() {
-        level.require(Level::CDI_DEVICES, "a GPU or another CDI device")?;
-    }
-    if let Some(setting) = container.host_namespace() {
-        level.require(Level::HOST_NAMESPACES, setting)?;
-    }
-
-    let needs_own_journald = spec.task_template.logs_to_journal()
-        && spec.tasks_at_once() != Some(0)
-        && !cluster.nodes.iter().any(Node::has_engine);
-    if needs_own_journald {
-        level.require(
-            Level::JOURNALD,
-            "without Docker Engine, the log driver 'journald'",
-        )?;
-    }
-    Ok(())
 }
 
 /// Fails if a service needs Docker Engine, and none of its eligible nodes has it.

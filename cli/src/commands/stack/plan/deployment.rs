@@ -80,7 +80,7 @@ pub(crate) fn plan(
         service.spec.set_replaced(replaced);
         check_spec(&service.spec, cluster, &mut plan)?;
 
-        migrations::label(&mut service, cluster);
+        migrations::label(&mut service);
         implied_restart::apply(&mut service, cluster)?;
         let has_opted_in = service.spec.is_guarded();
         if guard::apply(&mut service, &sites, cluster, &mut plan) {
@@ -95,7 +95,7 @@ pub(crate) fn plan(
         changed.extend(plan_service(step, renames, options, cluster, &mut plan));
     }
     migrations::rerun(&mut plan, cluster);
-    guard::offer(&inherited, cluster, &mut plan);
+    guard::offer(&inherited, &mut plan);
     options.selection.drop_objects_of_others(&mut plan);
 
     changed.extend(plan_handovers(&departed, options, cluster, &mut plan)?);

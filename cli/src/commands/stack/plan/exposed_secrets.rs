@@ -106,7 +106,7 @@ mod tests {
             ("healthcheck: {test: 'ping -a private'}", true),
             ("healthcheck: {test: 'ping -a $$KEY'}", false),
         ] {
-            let project = Fixture::upgraded();
+            let project = Fixture::new();
             project.write("key", "private\n");
             let stack = project.load(&format!(
                 "services: {{a: {{image: i, {key}, secrets: [{{source: k, target: /run/shoal-env/KEY}}]}}}}\n\
@@ -126,7 +126,7 @@ mod tests {
             ("KEY=private", "KEY=private", Some("earlier revisions")),
             ("A=1", "URL=u:private@db", Some("variable URL contains")),
         ] {
-            let mut project = Fixture::upgraded();
+            let mut project = Fixture::new();
             project.write("key", "private\n");
             project.deploy(&format!(
                 "services: {{a: {{image: i, environment: ['{before}']}}}}"

@@ -5,7 +5,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_compose::{Stack, StackService};
-use shoal_protocol::Level;
 use shoal_protocol::docker_api::Service;
 use shoal_protocol::http::labels;
 use shoal_protocol::spec::guard::{
@@ -57,32 +56,29 @@ pub(super) fn apply(
     let is_explicit = chosen.as_ref().is_some_and(|value| value != AUTO);
 
     if !is_explicit && !spec.mode.is_job() && !service.is_one_shot {
-        let default = default_label(service, sites, cluster);
+        let default = default_label(service, sites);
         let value = match running.map(|running| (running, running.labels.get(UPDATE))) {
             _ if chosen.is_some() => default,
-            Some((_, Some(label))) if label == SWARM => Some(SWARM),
+            Some((_, Some(label))) if label == SWARM => SWARM,
             // A site that had data until now was unguarded for that reason, so it gets the default like a new one.
-            Some((running, None)) if running.suits_default_guard() || default != Some(GUARDED) => {
-                return default.is_some();
+            Some((running, None)) if running.suits_default_guard() || default != GUARDED => {
+                return true;
             }
             Some(_) | None => default,
         };
 
-        if cluster.has_level(Level::GUARDED_UPDATES) && running.is_none_or(ServiceSpec::is_guarded)
-        {
+        if running.is_none_or(ServiceSpec::is_guarded) {
             plan.notes.extend(note_on_data(spec));
         }
-        if let Some(value) = value {
-            service
-                .spec
-                .labels
-                .insert(UPDATE.to_owned(), value.to_owned());
-        }
+        service
+            .spec
+            .labels
+            .insert(UPDATE.to_owned(), value.to_owned());
     }
 
     if service.spec.is_guarded() {
         fill_defaults(service, is_explicit);
-        if !service.explicit.pace && cluster.has_level(Level::RELEASES) {
+        if !service.explicit.pace {
             service
                 .spec
                 .labels
@@ -92,17 +88,17 @@ pub(super) fn apply(
     false
 }
 
-/// Returns the label of a new service; `None` if the cluster's level has no such default.
-fn default_label(service: &StackService, sites: &Sites, cluster: &Cluster) -> Option<&'static str> {
+/// Returns the label of a new service.
+fn default_label(service: &StackService, sites: &Sites) -> &'static str {
     let spec = &service.spec;
-    let has_releases = cluster.has_level(Level::RELEASES);
-    let is_site = sites.contains_key(&spec.name) && cluster.has_level(Level::GUARDED_UPDATES);
-    let is_backend = has_releases && sites.values().any(|needed| needed.contains(&spec.name));
+    let is_site = sites.contains_key(&spec.name);
+    let is_backend = sites.values().any(|needed| needed.contains(&spec.name));
 
     if (is_site || is_backend) && spec.suits_default_guard() {
-        return Some(GUARDED);
+        GUARDED
+    } else {
+        AUTO
     }
-    has_releases.then_some(AUTO)
 }
 
 fn note_on_data(spec: &ServiceSpec) -> Option<String> {
@@ -166,7 +162,7 @@ fn routed_ports(spec: &ServiceSpec) -> BTreeSet<u16> {
 }
 
 /// Labels the changed services among those that have `inherited` Swarm's settings, so that each gets the hint once.
-pub(super) fn offer(inherited: &[String], cluster: &Cluster, plan: &mut Plan) {
+pub(super) fn offer(inherited: &[String], plan: &mut Plan) {
     let mut names = Vec::new();
     for step in &mut plan.services {
         if step.action != Action::Keep && inherited.contains(&step.spec.name) {
@@ -180,13 +176,8 @@ pub(super) fn offer(inherited: &[String], cluster: &Cluster, plan: &mut Plan) {
         [name] => format!("{name} keeps its"),
         _ => format!("{} keep their", names.join(", ")),
     };
-    let value = if cluster.has_level(Level::RELEASES) {
-        AUTO
-    } else {
-        GUARDED
-    };
     plan.notes.push(format!(
-        "{subject} update settings; to have releases checked, and undone if they fail, add '{UPDATE}: {value}' to \
+        "{subject} update settings; to have releases checked, and undone if they fail, add '{UPDATE}: {AUTO}' to \
          deploy.labels"
     ));
 }
@@ -251,7 +242,7 @@ mod tests {
             (site("a", "", "volumes: ['./data:/data'],"), auto),
             ("services: {web: {image: a}}".to_owned(), auto),
         ] {
-            let mut fixture = Fixture::upgraded();
+            let mut fixture = Fixture::new();
             fixture.deploy(&file);
             assert_eq!(settings(&fixture), want, "{file}");
             assert_eq!(fixture.deploy(&file), [""; 0], "{file}");
@@ -261,8 +252,7 @@ mod tests {
     #[test]
     fn an_existing_site_keeps_its_settings_and_is_told_once() {
         let mut fixture = Fixture::new();
-        fixture.deploy(&site("a", "", ""));
-        fixture.cluster.level = Some(Level::CURRENT);
+        fixture.deploy_as_docker_does(&site("a", "", ""));
         assert_eq!(fixture.deploy(&site("a", "", "")), [""; 0]);
 
         assert!(fixture.deploy(&site("b", "", ""))[0].contains("add 'shoal.update: auto'"));
@@ -283,7 +273,7 @@ mod tests {
 
     #[test]
     fn a_site_lacks_the_default_only_while_it_has_data() {
-        let mut fixture = Fixture::upgraded();
+        let mut fixture = Fixture::new();
         fixture.deploy(&site("a", "", ""));
         let lines = fixture.deploy(&site("a", "", "volumes: ['./data:/data'],"));
 

@@ -5,7 +5,6 @@
 
 use std::collections::BTreeSet;
 
-use shoal_protocol::Level;
 use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::ServiceSpec;
 use shoal_protocol::spec::data::{DataMount, Storage, Takeover, replaced};
@@ -53,7 +52,6 @@ pub(super) fn order(
         services: services
             .map(|(name, service)| (name.as_str(), (&*service.id, &service.spec)))
             .collect(),
-        has_exclusion: cluster.has_level(Level::MOUNTED_DATA),
     };
     let mut pruned = pruned_services(plan);
 
@@ -197,10 +195,6 @@ pub(super) fn name_abandoned_data(plan: &mut Plan, cluster: &Cluster) {
 
 /// Gives a new service the host name of the one whose data it takes over. Programs such as RabbitMQ find theirs by it.
 fn inherit_hostnames(plan: &mut Plan, cluster: &Cluster) {
-    if !cluster.has_level(Level::STABLE_HOSTNAMES) {
-        return;
-    }
-
     for step in &mut plan.services {
         if step.action != Action::Create || !has_own_data(&step.spec) {
             continue;

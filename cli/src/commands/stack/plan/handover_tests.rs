@@ -14,7 +14,7 @@ fn file(services: &str) -> String {
 const DB: &str = "{image: pg, volumes: ['data:/d']}";
 
 fn deployed(services: &str) -> Fixture {
-    let mut fixture = Fixture::upgraded();
+    let mut fixture = Fixture::new();
     fixture.deploy(&file(services));
     fixture.options.prunes = false;
     fixture
@@ -35,7 +35,7 @@ fn a_renamed_service_stops_its_former_name_and_a_rollback_returns() {
     let renamed = file(&format!("pg: {DB}"));
     let plan = fixture.plan(&renamed).unwrap();
     assert_eq!(
-        plan.describe(false),
+        plan.describe(),
         ["stop service s_db", "create service s_pg from pg"]
     );
     assert_eq!(plan.services[0].spec.labels[REPLACES], "s_db");
@@ -45,11 +45,7 @@ fn a_renamed_service_stops_its_former_name_and_a_rollback_returns() {
 
     fixture.deploy(&renamed);
     let again = fixture.plan(&renamed).unwrap();
-    assert!(
-        again.describe(false).is_empty(),
-        "{:?}",
-        again.describe(false)
-    );
+    assert!(again.describe().is_empty(), "{:?}", again.describe());
     assert!(again.warnings[0].starts_with("s_db has left the file and is stopped;"));
 
     let record = Record::last(&fixture.cluster, "s").unwrap();
@@ -74,7 +70,7 @@ fn another_program_shares_a_volume_only_if_that_is_asked_for() {
     ] {
         let plan = fixture.plan(&file(&services)).unwrap();
         assert_eq!(
-            plan.describe(false),
+            plan.describe(),
             ["create service s_backup from tar"],
             "{services}"
         );

@@ -22,7 +22,7 @@ pub(super) fn apply(service: &mut StackService, cluster: &Cluster) -> Result<(),
 
     let spec = &mut service.spec;
     let is_server = has_routes(spec) || !spec.endpoint_spec.ports.is_empty();
-    let is_supported = cluster.has_level(Level::IMPLIED_RESTARTS);
+    let is_supported = cluster.level >= Level::IMPLIED_RESTARTS;
     let on_failure = RestartPolicy {
         condition: RestartCondition::OnFailure,
         ..RestartPolicy::default()
@@ -101,22 +101,22 @@ mod tests {
             ("deploy: {restart_policy: {delay: 1s}}", false),
             ("deploy: {mode: replicated-job}", false),
         ] {
-            let plan = Fixture::upgraded().plan(&file(keys)).unwrap();
+            let plan = Fixture::new().plan(&file(keys)).unwrap();
             assert_eq!(plan.services[0].spec.has_implied_restart(), want, "{keys}");
         }
     }
 
     #[test]
     fn neither_a_label_nor_the_upgrade_replaces_tasks() {
-        for level in [Level::STORED_RELEASES, Level::CURRENT] {
+        for level in [Level::OLDEST, Level::CURRENT] {
             for keys in ["", "deploy: {labels: [a=b]}"] {
                 let mut fixture = Fixture::new();
-                fixture.cluster.level = Some(level);
+                fixture.cluster.level = level;
                 fixture.deploy(&file("command: x"));
                 let before = fixture.cluster.spec("s_a").unwrap().clone();
                 assert!(before.may_complete(), "{level}");
 
-                fixture.cluster.level = Some(Level::CURRENT);
+                fixture.cluster.level = Level::CURRENT;
                 fixture.deploy(&file(&format!("command: x, {keys}")));
                 let after = fixture.cluster.spec("s_a").unwrap();
                 assert!(after.has_implied_restart(), "{level}: {keys}");
@@ -148,7 +148,7 @@ mod tests {
             // The cluster has judged this task, whose lifetime includes the pull of its image.
             ("", "complete", "00:45", "", false),
         ] {
-            let mut fixture = Fixture::upgraded();
+            let mut fixture = Fixture::new();
             fixture.deploy(&file(deployed));
             let task = json!({
                 "CreatedAt": "2027-01-01T00:00:00Z",
@@ -169,7 +169,7 @@ mod tests {
 
     #[test]
     fn a_service_that_always_restarts_is_not_updated_for_the_label_alone() {
-        let mut fixture = Fixture::upgraded();
+        let mut fixture = Fixture::new();
         fixture.deploy(&file(""));
         let running = fixture.cluster.services.get_mut("s_a").unwrap();
         running.spec.labels.remove(IMPLIED_RESTART.name);

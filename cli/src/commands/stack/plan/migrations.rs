@@ -10,13 +10,10 @@ use super::{Action, Plan, ServiceStep};
 use crate::commands::stack::cluster::Cluster;
 use crate::commands::stack::history_record;
 
-/// Marks a service that another one waits for to complete, unless the daemon would not know the label.
-pub(super) fn label(service: &mut StackService, cluster: &Cluster) {
-    let has_label = cluster
-        .spec(&service.spec.name)
-        .is_some_and(|spec| spec.is_migration());
+/// Marks a service that another one waits for to complete.
+pub(super) fn label(service: &mut StackService) {
     let is_scheduled = matches!(Schedule::of(&service.spec), Ok(Some(_)));
-    if service.is_one_shot && !is_scheduled && (has_label || !cluster.is_daemon_older) {
+    if service.is_one_shot && !is_scheduled {
         service
             .spec
             .labels
@@ -93,7 +90,7 @@ mod tests {
             ("image: a, scale: 3", &["s_web"]),
             ("image: b", &["s_schema", "s_seed", "s_web"]),
         ] {
-            let mut fixture = Fixture::upgraded();
+            let mut fixture = Fixture::new();
             fixture.deploy(&file("image: a"));
 
             let plan = fixture.plan(&file(web)).unwrap();
@@ -107,7 +104,7 @@ mod tests {
             let schema = format!("schema: {{environment: [SIGNUP={value}], ");
             file("image: a").replace("schema: {image", &format!("{schema}image"))
         };
-        let mut fixture = Fixture::upgraded();
+        let mut fixture = Fixture::new();
         let task = json!({"Slot": 1, "DesiredState": "shutdown", "Status": {"State": "complete"}});
         let tasks = vec![read_value(task).unwrap()];
         fixture.cluster.tasks.insert("s_schema".to_owned(), tasks);
@@ -120,7 +117,7 @@ mod tests {
 
     #[test]
     fn the_command_after_an_interruption_does_not_repeat_a_migration() {
-        let mut fixture = Fixture::upgraded();
+        let mut fixture = Fixture::new();
         fixture.deploy(&file("image: a"));
         fixture.interrupt(&file("image: b"), 2);
 
@@ -130,12 +127,11 @@ mod tests {
 
     #[test]
     fn an_existing_migration_gets_its_label_with_its_next_run() {
-        let mut fixture = Fixture::upgraded();
-        fixture.cluster.is_daemon_older = true;
+        let mut fixture = Fixture::new();
         fixture.deploy(&file("image: a"));
-        assert!(!fixture.cluster.spec("s_seed").unwrap().is_migration());
+        let seed = fixture.cluster.services.get_mut("s_seed").unwrap();
+        seed.spec.labels.remove(super::MIGRATION.name).unwrap();
 
-        fixture.cluster.is_daemon_older = false;
         assert_eq!(fixture.deploy(&file("image: a")), [""; 0]);
         fixture.deploy(&file("image: b"));
         assert!(fixture.cluster.spec("s_seed").unwrap().is_migration());

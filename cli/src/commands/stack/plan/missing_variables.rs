@@ -161,7 +161,7 @@ mod tests {
     ];
 
     fn project(password: &str) -> Fixture {
-        let fixture = Fixture::upgraded();
+        let fixture = Fixture::new();
         fixture.write("a.env", "A=x${PW}");
         fixture.write("bare.env", "PW");
         fixture.write("base.yml", "services: {base: {image: i, command: 'a $PW'}}");

@@ -99,7 +99,7 @@ mod tests {
     fn refusal(before: &str, after: &str, is_own: bool) -> String {
         let file =
             |keys| format!("services: {{a: {{image: i}}}}\nnetworks: {{default: {{{keys}}}}}");
-        let mut fixture = Fixture::upgraded();
+        let mut fixture = Fixture::new();
         fixture.deploy(&file(before));
         if !is_own {
             let network = fixture.cluster.networks.get_mut("s_default").unwrap();

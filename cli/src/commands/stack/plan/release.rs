@@ -171,7 +171,7 @@ services:
 
     #[test]
     fn the_stateless_dependencies_of_a_site_are_guarded() {
-        let mut fixture = Fixture::upgraded();
+        let mut fixture = Fixture::new();
         fixture.deploy(&shop("a", 1));
 
         let guarded = fixture
@@ -187,7 +187,7 @@ services:
 
     #[test]
     fn stateless_services_return_and_explicit_settings_win() {
-        let mut fixture = Fixture::upgraded();
+        let mut fixture = Fixture::new();
         assert!(
             fixture
                 .plan(&shop("a", 1))
@@ -213,7 +213,7 @@ services:
 
     #[test]
     fn a_new_scheduled_job_returns_too() {
-        let mut fixture = Fixture::upgraded();
+        let mut fixture = Fixture::new();
         fixture.release(&shop("a", 1), "");
 
         let job = "\n  cron: {image: b, deploy: {mode: replicated-job, labels: {shoal.schedule: '0 0 * * *'}}}";
@@ -223,7 +223,7 @@ services:
 
     #[test]
     fn scaling_a_backend_does_not_require_its_site_to_work() {
-        let mut fixture = Fixture::upgraded();
+        let mut fixture = Fixture::new();
         fixture.release(&shop("a", 1), "");
         assert!(
             fixture

@@ -116,7 +116,6 @@ pub(crate) fn apply(
         });
     }
 
-    plan.is_reviewed = true;
     plan.warnings.extend(review.warnings);
     plan.warnings.extend(review.added_writers.clone());
     plan.question.added_writers = review.added_writers;

@@ -53,21 +53,19 @@ const KEYS: [(&str, &str); 27] = [
 /// Numbers from this one up are nanoseconds, bytes or billionths of a CPU, which no file writes in that form.
 const PLAIN_NUMBER_MAX: u64 = 1_000_000;
 
-/// Returns a line for each change, in Compose's terms if it `is_for_people`.
-pub(crate) fn describe(changes: &[Change], is_for_people: bool) -> Vec<String> {
+/// Returns a line for each change, in Compose's terms.
+pub(crate) fn describe(changes: &[Change]) -> Vec<String> {
     let mut lines = Vec::new();
     for change in changes {
         match change {
-            Change::Field { path, old, new } if is_for_people => {
-                lines.extend(describe_field(path, old, new))
-            }
-            Change::Field { .. } | Change::Other(_) => lines.push(change.to_string()),
+            Change::Field { path, old, new } => lines.extend(describe_field(path, old, new)),
+            Change::Other(_) => lines.push(change.to_string()),
         }
     }
 
     // A change of labels that shoal sets itself is only shown if it is all that changes.
-    if lines.is_empty() && !changes.is_empty() {
-        return describe(changes, false);
+    if lines.is_empty() {
+        lines.extend(changes.iter().map(ToString::to_string));
     }
     lines
 }
@@ -145,7 +143,7 @@ mod tests {
              environment: {A: b}, deploy: {replicas: 2}}}",
         );
 
-        let lines = plan.unwrap().describe(true);
+        let lines = plan.unwrap().describe();
         let changes = Vec::from_iter(
             lines
                 .iter()

@@ -32,7 +32,7 @@ fn a_plan_names_only_what_changes_in_the_order_of_its_steps() {
         (
             "a: {image: i}, b: {image: i}",
             "a: {image: i}, b: {image: i, scale: 3}",
-            &["update service s_b: Mode.Replicated.Replicas: 1 -> 3"],
+            &["update service s_b: deploy.replicas: 1 -> 3"],
         ),
         (
             "a: {image: i, environment: [A=old, B=1]}",
@@ -166,7 +166,7 @@ fn a_value_that_is_now_read_differently_is_named_first() {
         ))
         .unwrap();
     assert!(plan.warnings[0].contains("PASSWORD"), "{:?}", plan.warnings);
-    assert!(!(plan.warnings.concat() + &plan.describe(false).concat()).contains("hidden"));
+    assert!(!(plan.warnings.concat() + &plan.describe().concat()).contains("hidden"));
 }
 
 #[test]
@@ -221,10 +221,10 @@ fn a_rollback_undoes_the_last_deployment_and_no_earlier_one() {
     let plan = roll_back(&fixture);
     let want = [
         "create service s_old from i",
-        "update service s_web: Mode.Replicated.Replicas: 2 -> 1",
+        "update service s_web: deploy.replicas: 2 -> 1",
         "remove service s_new",
     ];
-    assert_eq!(plan.describe(false), want);
+    assert_eq!(plan.describe(), want);
     assert_eq!(plan.services[1].action, Action::Rollback);
     assert!(plan.warnings[0].starts_with("s_job is not run again"));
 }
@@ -241,8 +241,8 @@ fn a_rollback_goes_back_beyond_all_deployments_that_failed() {
     }
     let plan = roll_back(&fixture);
     assert_eq!(
-        plan.describe(false),
-        ["update service s_a: Mode.Replicated.Replicas: 3 -> 1"]
+        plan.describe(),
+        ["update service s_a: deploy.replicas: 3 -> 1"]
     );
     assert_eq!(plan.services[0].action, Action::Update);
 }
@@ -304,7 +304,7 @@ fn only_another_program_or_setting_overtakes_a_deployment() {
 
 #[test]
 fn a_required_dependency_has_to_be_deployed() {
-    let fixture = Fixture::upgraded();
+    let fixture = Fixture::new();
     for (depends_on, want) in [
         ("[m]", Some("m is in no active profile")),
         (

@@ -23,11 +23,6 @@ pub(in crate::commands::stack) fn external(spec: &ServiceSpec) -> impl Iterator<
 
 /// Rejects external volumes that exist nowhere, as Compose does. A node would create them empty.
 pub(super) fn check_external(plan: &Plan, cluster: &Cluster) -> Result<(), PlanError> {
-    // A daemon without a level cannot list the volumes of all nodes.
-    if cluster.level.is_none() {
-        return Ok(());
-    }
-
     let planned = plan.services.iter().map(|step| &step.spec);
     let mut missing: BTreeSet<&str> = planned.clone().flat_map(external).collect();
     missing.retain(|name| !cluster.volumes.contains_key(*name));
@@ -184,7 +179,7 @@ fn is_image_volume_of(service: &str, volume: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use shoal_protocol::Level;
+
     use shoal_protocol::docker_api::{KnownVolume, NodeVolumes};
 
     use crate::commands::stack::renames;
@@ -214,7 +209,6 @@ mod tests {
     #[test]
     fn an_external_volume_has_to_exist_on_a_node_that_is_up_or_down() {
         let mut fixture = Fixture::new();
-        fixture.cluster.level = Some(Level::CURRENT);
         let file = file("{external: true}");
         let error = fixture.plan(&file).unwrap_err();
         assert!(error.contains("shoal volume create db"), "{error}");
@@ -227,7 +221,7 @@ mod tests {
     #[test]
     fn a_service_that_is_created_again_is_told_of_its_former_image_volume() {
         let file = "services: {db: {image: i}, web: {image: i}}";
-        let mut fixture = Fixture::upgraded();
+        let mut fixture = Fixture::new();
         lose_node(&mut fixture, "s_db_data-1a2b3c4d.image-e8ewvfzqmnj9");
 
         let warnings = fixture.plan(file).unwrap().warnings;
@@ -243,7 +237,7 @@ mod tests {
     #[test]
     fn a_service_that_is_deployed_again_with_a_new_volume_is_a_question() {
         for (volume, is_asked) in [("old", false), ("new", true)] {
-            let mut fixture = Fixture::upgraded();
+            let mut fixture = Fixture::new();
             lose_node(&mut fixture, "s_old");
 
             let file = format!(
@@ -266,7 +260,7 @@ mod tests {
             ("image: i, volumes: [/data]", false),
             ("image: i, labels: [shoal.image-volumes=discard]", false),
         ] {
-            let mut fixture = Fixture::upgraded();
+            let mut fixture = Fixture::new();
             fixture.deploy("services: {db: {image: i}}");
             let owner = renames::owner(fixture.cluster.spec("s_db").unwrap(), &fixture.cluster);
             lose_node(&mut fixture, &owner.volume("/data"));
@@ -280,7 +274,7 @@ mod tests {
 
     #[test]
     fn a_new_service_is_not_told_of_the_image_volume_of_a_longer_name() {
-        let mut fixture = Fixture::upgraded();
+        let mut fixture = Fixture::new();
         lose_node(&mut fixture, "s_db_old_data-1a2b3c4d.image-e8ewvfzqmnj9");
 
         let plan = fixture.plan("services: {db: {image: i}}").unwrap();
@@ -290,7 +284,7 @@ mod tests {
     #[test]
     fn a_directory_is_not_created_again_while_the_node_of_its_volume_is_away() {
         let file = "services: {db: {image: i, volumes: ['./data:/data']}}";
-        let mut fixture = Fixture::upgraded();
+        let mut fixture = Fixture::new();
         fixture.write("data/table", "seed");
         let first = fixture.plan(file).unwrap();
         lose_node(&mut fixture, first.storage[0].volume.as_ref().unwrap());

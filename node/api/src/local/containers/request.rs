@@ -287,7 +287,6 @@ impl CreateRequest {
         let settings = StandaloneSettings {
             restart: host.restart().map_err(invalid)?,
             removes_itself: host.auto_remove,
-            is_privileged: host.privileged,
             has_bridge: requested_networks.has_bridge,
             ports: port_bindings::parse(host, exposed.keys()).map_err(invalid)?,
             shown,

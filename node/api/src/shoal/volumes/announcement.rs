@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use axum::http::StatusCode;
 use futures::{StreamExt, stream};
 use shoal_containers::driver::volumes::{LABEL_ANONYMOUS, VolumeSettings};
 use shoal_protocol::NodeId;
@@ -75,10 +74,8 @@ impl Api {
 
         // The name of a volume needs no escaping.
         let path = format!("/shoal/data?name={name}&node={me}");
-        match query_node::<KnownVolume>(self, &manager, &path).await {
-            Ok(_) => true,
-            // A daemon before 0.7 does not tell other nodes.
-            Err(error) => error.status == StatusCode::FORBIDDEN,
-        }
+        query_node::<KnownVolume>(self, &manager, &path)
+            .await
+            .is_ok()
     }
 }

@@ -84,7 +84,7 @@ pub(crate) async fn offer(
 pub(crate) struct TakeQuery {
     from: NodeId,
     ticket: String,
-    /// Comma-separated tickets of the volumes that move together with this one. Managers of version 0.1 send none.
+    /// Comma-separated tickets of the volumes that move together with this one.
     #[serde(default)]
     with: String,
 }

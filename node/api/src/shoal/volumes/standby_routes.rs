@@ -92,7 +92,9 @@ impl Api {
     pub(super) async fn write_promotion(&self, wanted: promotion::Request) -> Result<(), ApiError> {
         let (_, mut changes) = self.backend.plan_promotion(wanted.clone()).await?;
         for attempt in 1..PROMOTION_ATTEMPTS {
-            let write = Write::update_volumes(changes.clone());
+            let write = Write::UpdateVolumes {
+                changes: changes.clone(),
+            };
             let Err(error) = self.backend.write(write).await else {
                 return Ok(());
             };
@@ -107,7 +109,7 @@ impl Api {
             changes = replanned;
         }
 
-        self.backend.write(Write::update_volumes(changes)).await?;
+        self.backend.write(Write::UpdateVolumes { changes }).await?;
         Ok(())
     }
 }

@@ -8,7 +8,7 @@ use shoal_protocol::spec::data_class::DataClass;
 use shoal_protocol::spec::node_loss::{TIMEOUT_WITH_DATA, has_policy};
 use shoal_protocol::spec::{ModeKind, OnNodeLoss, ServiceSpec};
 use shoal_protocol::value::SlotTask;
-use shoal_protocol::{Level, NodeId, ServiceId};
+use shoal_protocol::{NodeId, ServiceId};
 
 use super::Source;
 
@@ -152,13 +152,8 @@ impl Source<'_> {
 
         let more = and_more(names.len());
         let names = Vec::from_iter(names.into_iter().take(LISTED_MAX)).join(", ");
-        let when = if self.store.level() < Level::DATA_RULES {
-            "after 'shoal upgrade finish', "
-        } else {
-            ""
-        };
         Some(format!(
-            "these services start without their data if their node is down for {} s: {names}{more}; {when}run 'shoal \
+            "these services start without their data if their node is down for {} s: {names}{more}; run 'shoal \
              swarm update --on-node-loss wait' to make them wait",
             TIMEOUT_WITH_DATA.as_secs()
         ))

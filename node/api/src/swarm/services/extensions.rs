@@ -5,10 +5,11 @@
 //! without their devices.
 
 use axum::http::HeaderMap;
-use axum::http::header::USER_AGENT;
 use serde_json::Value;
 use shoal_protocol::spec::ServiceSpec;
 use shoal_protocol::{Level, json};
+
+use crate::server::client_version::client_level;
 
 /// Copies the extensions that the request's `body` does not mention from the `current` spec. Returns a warning if there
 /// were any.
@@ -18,25 +19,22 @@ pub(super) fn keep_omitted(
     headers: &HeaderMap,
     body: &str,
 ) -> Option<String> {
-    let version = headers
-        .get(USER_AGENT)
-        .and_then(|agent| agent.to_str().ok()?.strip_prefix("shoal/"));
-    let level = version.and_then(Level::from_version);
+    let level = client_level(headers);
     let is_dropped =
         |field: &str, since: Level| level < Some(since) && container_field(body, field).is_none();
 
     let container = &mut spec.task_template.container_spec;
     let current = &current.task_template.container_spec;
     let mut kept = Vec::new();
-    if current.privileged && is_dropped("Privileged", Level::EXTENDED_SETTINGS) {
+    if current.privileged && is_dropped("Privileged", Level::OLDEST) {
         container.privileged = true;
         kept.push("stays privileged");
     }
-    if !current.devices.is_empty() && is_dropped("Devices", Level::EXTENDED_SETTINGS) {
+    if !current.devices.is_empty() && is_dropped("Devices", Level::OLDEST) {
         container.devices.clone_from(&current.devices);
         kept.push("keeps its devices");
     }
-    if !current.device_requests.is_empty() && is_dropped("DeviceRequests", Level::CDI_DEVICES) {
+    if !current.device_requests.is_empty() && is_dropped("DeviceRequests", Level::OLDEST) {
         container
             .device_requests
             .clone_from(&current.device_requests);
@@ -71,17 +69,15 @@ fn container_field(body: &str, name: &str) -> Option<Value> {
 
 #[cfg(test)]
 mod tests {
+    use axum::http::header::USER_AGENT;
+
     use super::*;
 
     #[test]
-    fn a_client_before_0_7_keeps_the_gpus_of_a_service() {
+    fn dockers_client_keeps_the_gpus_of_a_service() {
         let json = r#"{"TaskTemplate":{"ContainerSpec":{"DeviceRequests":[{"Count":1}]}}}"#;
         let current = ServiceSpec::read(json).unwrap();
-        for (agent, want) in [
-            ("Docker-Client/28.2.2", 1),
-            ("shoal/0.6.0", 1),
-            ("shoal/0.7.0", 0),
-        ] {
+        for (agent, want) in [("Docker-Client/28.2.2", 1), ("shoal/0.7.0", 0)] {
             let headers = HeaderMap::from_iter([(USER_AGENT, agent.parse().unwrap())]);
             let mut spec = ServiceSpec::default();
             keep_omitted(&mut spec, &current, &headers, "{}");
@@ -122,8 +118,7 @@ mod tests {
         .unwrap();
         for (agent, fields, want) in [
             ("Docker-Client/28.2.2 (linux)", "", (true, 1)),
-            ("shoal/0.2.0", "", (true, 1)),
-            ("shoal/0.3.0", "", (false, 0)),
+            ("shoal/0.7.0", "", (false, 0)),
             ("curl/8", r#""privileged":false"#, (false, 1)),
             ("curl/8", r#""Privileged":false,"Devices":[]"#, (false, 0)),
         ] {

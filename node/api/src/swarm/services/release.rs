@@ -4,16 +4,15 @@
 use axum::Json;
 use axum::extract::{Query, State};
 use serde::Deserialize;
+use shoal_protocol::ServiceId;
 use shoal_protocol::docker_api::{
     Created, HoldRequest, ReleaseRequest, ReleasedService, ServiceStates,
 };
 use shoal_protocol::write::Write;
 use shoal_protocol::write::handover::{ServiceBatch, ServiceChange};
-use shoal_protocol::{Level, ServiceId};
 
 use crate::local::registry;
 use crate::server::query;
-use crate::snapshot::SnapshotQuery;
 use crate::{Api, ApiError};
 
 #[derive(Debug, Deserialize)]
@@ -23,7 +22,7 @@ pub(crate) struct StateQuery {
     service: Option<String>,
 }
 
-/// `GET /shoal/release/state`. A service that does not exist is left out, since 404 would mean an older daemon.
+/// `GET /shoal/release/state`. A service that does not exist is left out.
 pub(crate) async fn state(
     State(api): State<Api>,
     Query(query): Query<StateQuery>,
@@ -49,7 +48,6 @@ pub(crate) async fn hold(State(api): State<Api>, body: String) -> Result<Json<()
         token,
         step,
     } = query::json_body(&body)?;
-    api.require_releases().await?;
 
     let services = parse_ids(&services)?;
     api.backend
@@ -65,7 +63,6 @@ pub(crate) async fn hold(State(api): State<Api>, body: String) -> Result<Json<()
 /// `POST /shoal/release`.
 pub(crate) async fn write(State(api): State<Api>, body: String) -> Result<Json<Created>, ApiError> {
     let request: ReleaseRequest = query::json_body(&body)?;
-    api.require_releases().await?;
 
     let mut batch = ServiceBatch {
         token: request.token,
@@ -113,11 +110,6 @@ fn parse_ids(ids: &[String]) -> Result<Vec<ServiceId>, ApiError> {
 }
 
 impl Api {
-    async fn require_releases(&self) -> Result<(), ApiError> {
-        let level = self.backend.snapshot(SnapshotQuery::default()).await?.level;
-        Ok(level.require(Level::RELEASES, "this kind of deployment")?)
-    }
-
     /// Checks a spec, resolves its image and seals its login, as a single creation or update would.
     async fn prepare_change(
         &self,

@@ -19,13 +19,13 @@ use shoal_control::task::plan::LABEL_SERVICE;
 use shoal_protocol::credentials::registry_auth::RegistryAuth;
 use shoal_protocol::image::{is_built, is_origin_unknown};
 use shoal_protocol::spec::ServiceSpec;
-use shoal_protocol::{Level, ServiceId, WallTime};
+use shoal_protocol::{ServiceId, WallTime};
 use tokio::time::timeout;
 
 use self::decision::{InRegistry, Lookup, NodeImage, Step, TaggedImage};
 use crate::docker_proxy::DockerProxy;
 use crate::server::fan_out::{CONCURRENT_NODES_MAX, query_node, target_nodes};
-use crate::snapshot::{NodeState, NodeView, SnapshotQuery};
+use crate::snapshot::{NodeState, NodeView};
 use crate::{Api, ApiError};
 
 mod decision;
@@ -82,16 +82,12 @@ impl Api {
         requested: Option<bool>,
         auth: Option<&RegistryAuth>,
     ) -> Result<Option<String>, ApiError> {
-        let is_supported =
-            self.backend.snapshot(SnapshotQuery::default()).await?.level >= Level::RESOLVED_IMAGES;
-        if is_supported && decision::is_restored(spec) {
+        if decision::is_restored(spec) {
             return Ok(None);
         }
 
-        // `prepare` also resets the spec's resolved images, so it runs even if the cluster does not support them.
-        let lookup = match decision::prepare(spec, previous, requested) {
-            Some(lookup) if is_supported => lookup,
-            Some(_) | None => return Ok(None),
+        let Some(lookup) = decision::prepare(spec, previous, requested) else {
+            return Ok(None);
         };
 
         let (mut nodes, unresponsive) = self.node_images(&lookup.tag, id).await?;

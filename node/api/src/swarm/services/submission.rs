@@ -11,13 +11,13 @@ use axum::http::StatusCode;
 use futures::{StreamExt, TryStreamExt, stream};
 use serde::Deserialize;
 use shoal_identity::Purpose;
+use shoal_protocol::ServiceId;
 use shoal_protocol::docker_api::{Created, ReleaseStatus, StackReleases};
 use shoal_protocol::object::Sealed;
 use shoal_protocol::spec::ServiceSpec;
 use shoal_protocol::stack::Copies;
 use shoal_protocol::write::Write;
 use shoal_protocol::write::stack::StackChange;
-use shoal_protocol::{Level, ServiceId};
 use shoal_release::{Change, STORED_BYTES_MAX, Step, StoredPlan, Submission, new_service_id};
 
 use crate::local::registry;
@@ -43,7 +43,7 @@ struct Prepared {
     warnings: Vec<String>,
 }
 
-/// `GET /shoal/stacks/{name}/releases`. A stack without any has an empty list, since 404 would mean an older daemon.
+/// `GET /shoal/stacks/{name}/releases`. A stack without any has an empty list.
 pub(crate) async fn list(
     State(api): State<Api>,
     Path(stack): Path<String>,
@@ -63,10 +63,6 @@ pub(crate) async fn submit(
         ..SnapshotQuery::default()
     };
     let snapshot = api.backend.snapshot(selection).await?;
-    snapshot.level.require(
-        Level::STORED_RELEASES,
-        "a release that the cluster carries out",
-    )?;
 
     // The parser's own error could quote a login.
     let mut submission: Submission = serde_json::from_str(&body).map_err(|error| {
@@ -110,12 +106,6 @@ pub(crate) async fn report_copies(
     Query(CopiesQuery { release: id }): Query<CopiesQuery>,
     body: String,
 ) -> Result<Json<()>, ApiError> {
-    let level = api.backend.snapshot(SnapshotQuery::default()).await?.level;
-    level.require(
-        Level::STORED_RELEASES,
-        "a release that the cluster carries out",
-    )?;
-
     let id = u64::from_str_radix(&id, 16).map_err(|_| ApiError::not_found("release", &id))?;
     let mut copies: Copies = query::json_body(&body)?;
     copies.error = copies.error.chars().take(TEXT_CHARS_MAX).collect();

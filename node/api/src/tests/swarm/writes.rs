@@ -54,8 +54,13 @@ async fn a_service_without_a_name_gets_one() {
 #[tokio::test]
 async fn an_update_names_the_version_it_read() {
     let server = Server::start(FakeBackend::new());
+    let changed = SPEC.replace("lab/web:1", "lab/web:2");
     let (status, body) = server
-        .send(Method::POST, "/services/web/update?version=1", SPEC)
+        .send(
+            Method::POST,
+            "/services/web/update?version=1",
+            changed.clone(),
+        )
         .await;
     assert_eq!(
         (status, &body[..]),
@@ -66,7 +71,7 @@ async fn an_update_names_the_version_it_read() {
         "/services/web/update?version=3&rollback=none",
     ] {
         assert_eq!(
-            server.send(Method::POST, path, SPEC).await.0,
+            server.send(Method::POST, path, changed.clone()).await.0,
             StatusCode::OK
         );
     }
@@ -78,7 +83,7 @@ async fn an_update_names_the_version_it_read() {
             let spec = if rollback {
                 String::new()
             } else {
-                ServiceSpec::parse(SPEC).unwrap().to_json()
+                ServiceSpec::parse(&changed).unwrap().to_json()
             };
             Write::UpdateService {
                 id: WEB,
@@ -411,7 +416,7 @@ async fn a_node_update_needs_an_explicit_role() {
 }
 
 #[tokio::test]
-async fn a_misspelt_label_is_refused_and_a_new_feature_waits_for_its_level() {
+async fn a_misspelt_label_is_refused() {
     let server = Server::start(FakeBackend::new());
     let body = |label: &str| {
         json!({"Name": "db", "Labels": {label: "1m"}, "TaskTemplate": {"ContainerSpec": {"Image": "a"}}})
@@ -424,23 +429,12 @@ async fn a_misspelt_label_is_refused_and_a_new_feature_waits_for_its_level() {
         status == 400 && message.contains("did you mean shoal.standby?"),
         "{message}"
     );
-    let (status, message) = server
-        .expect_error(Method::POST, "/services/create", body("shoal.standby"))
-        .await;
-    assert!(
-        status == 400 && message.starts_with("a standby copy needs shoal 0.3"),
-        "{message}"
-    );
 }
 
 #[tokio::test]
-async fn extended_settings_are_refused_by_name_until_the_upgrade_is_finished() {
+async fn host_namespaces_are_refused_by_name_until_the_upgrade_is_finished() {
     let server = Server::start(FakeBackend::new());
     for (field, want) in [
-        (
-            r#""Privileged":true"#,
-            "a privileged service needs shoal 0.3",
-        ),
         (
             r#""PidMode":"host""#,
             "a service with 'pid: host' needs shoal 0.8",
@@ -463,11 +457,6 @@ async fn extended_settings_are_refused_by_name_until_the_upgrade_is_finished() {
 #[tokio::test]
 async fn the_stored_plan_of_a_release_has_its_login_sealed() {
     let fake = FakeBackend::new();
-    put(
-        &mut fake.store.lock(),
-        Key::LEVEL,
-        &value::Value::Level(shoal_protocol::Level::CURRENT),
-    );
     let server = Server::start(fake);
     let image = format!("a@sha256:{}", "0".repeat(64));
     let spec = json!({"Name": "s_api", "Labels": {"com.docker.stack.namespace": "s"}, "TaskTemplate": {"ContainerSpec": {"Image": image}}});

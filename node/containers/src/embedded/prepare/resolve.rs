@@ -106,7 +106,7 @@ pub fn resolve(
         init: settings::init(&plan),
         log: settings::log_limits(plan.log_driver.as_ref())?,
         stop_signal: stop_signal(&plan.spec.stop_signal, defaults.stop_signal.as_deref())?,
-        is_behind_router: !plan.attachments.is_empty() && config.overlay.has_router_egress(),
+        is_behind_router: !plan.attachments.is_empty(),
         address: Ipv4Addr::UNSPECIFIED,
         gateway: subnet.host(AddressPool::GATEWAY),
         prefix: subnet.prefix(),

@@ -4,7 +4,6 @@ use shoal_control::task::ContainerPlan;
 use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::NodeNetwork;
 use shoal_protocol::spec::mount::{Mount, MountKind};
-use shoal_protocol::{Level, LevelTooLow};
 use shoal_protocol::{ServiceId, TaskId};
 
 use super::Container;
@@ -27,13 +26,6 @@ const CONTAINERS_MAX: usize = 1024;
 impl EmbeddedDriver {
     pub(super) async fn create_container(&self, new: NewContainer) -> Result<(), DriverError> {
         let hooks = self.standalone.hooks()?;
-        if !self.config.overlay.has_router_egress() {
-            let error = LevelTooLow {
-                feature: "a standalone container".to_owned(),
-                needed: Level::NETWORKS,
-            };
-            return Err(DriverError::Refused(error.to_string()));
-        }
 
         let _admission = self.standalone.admit(&new.spec.mounts).await?;
         let _allocation_guard = self.standalone.allocation_lock.lock().await;

@@ -52,6 +52,10 @@ impl TimedWrites {
         }
         self.next_pass = now + PASS_INTERVAL;
 
+        if store.has_outdated_level() {
+            requests.add_internal(Write::RaiseLevel { to: Level::CURRENT }, now);
+        }
+
         let runs = self.ingress_nodes.poll(store, &health, now);
         for write in runs.into_iter().take(WRITES_MAX) {
             requests.add_internal(write, now);
@@ -65,11 +69,9 @@ impl TimedWrites {
             requests.add_internal(Write::AdvanceSchedule { id, now: agreed }, now);
         }
 
-        if store.level() >= Level::REBALANCING {
-            let steps = self.rebalancer.poll(store, cluster, now);
-            for write in steps.into_iter().take(WRITES_MAX) {
-                requests.add_internal(write, now);
-            }
+        let steps = self.rebalancer.poll(store, cluster, now);
+        for write in steps.into_iter().take(WRITES_MAX) {
+            requests.add_internal(write, now);
         }
 
         for write in self.expired_holds(store, now).into_iter().take(WRITES_MAX) {

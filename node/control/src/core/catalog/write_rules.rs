@@ -12,7 +12,7 @@ use crate::state::store::Store;
 mod cluster;
 mod credentials;
 mod handover;
-pub(super) mod level;
+mod level;
 mod nodes;
 mod objects;
 mod rebalance;

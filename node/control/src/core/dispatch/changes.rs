@@ -4,7 +4,7 @@ use shoal_protocol::credentials::tls::TLS_TAG;
 use shoal_protocol::stack::{RELEASE_PLAN_TAG, STACK_TAG};
 use shoal_protocol::value::Value;
 use shoal_protocol::volume::VOLUME_TAG;
-use shoal_protocol::{Key, Level, Now};
+use shoal_protocol::{Key, Now};
 
 use crate::core::Control;
 use crate::core::telemetry::Notice;
@@ -18,11 +18,8 @@ impl Control {
         for key in &changed {
             self.outbox.telemetry.changes.record(*key, self.me);
             self.mark_dependents_on(*key);
-            if let Key::Cluster
-            | Key::LEVEL
-            | Key::Node(_)
-            | Key::Object(..)
-            | Key::Other { tag: TLS_TAG, .. } = *key
+            if let Key::Cluster | Key::Node(_) | Key::Object(..) | Key::Other { tag: TLS_TAG, .. } =
+                *key
             {
                 self.traffic.mark_http_stale();
             }
@@ -48,13 +45,11 @@ impl Control {
         }
         if changed.contains(&Key::LEVEL) {
             self.publish_status(); // earlier versions do not know all of its fields
-            self.tasks.report_again();
-            self.topology.mark_members();
         }
-        // Packet paths depend on the members, the level and the key generation.
+        // Packet paths depend on the members and the key generation.
         if changed
             .iter()
-            .any(|key| matches!(*key, Key::Node(_) | Key::LEVEL | Key::Cluster))
+            .any(|key| matches!(*key, Key::Node(_) | Key::Cluster))
         {
             self.traffic.mark_stale();
         }
@@ -144,10 +139,8 @@ impl Control {
                 if node != self.me {
                     self.leadership.mark_candidates();
                 }
-                // The links depend on the versions of the nodes, and on whether former voters are still needed.
-                if self.replica.store().level() < Level::STAR
-                    || self.leadership.voters().contains(node)
-                {
+                // The links depend on whether former voters are still needed.
+                if self.leadership.voters().contains(node) {
                     self.topology.mark_members();
                 }
             }

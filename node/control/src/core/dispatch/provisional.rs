@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use shoal_protocol::value::{ProvisionalTasks, Value};
-use shoal_protocol::{Key, Level, Now, Time};
+use shoal_protocol::{Key, Now, Time};
 
 use crate::core::Control;
 use crate::core::shard::planner;
@@ -66,7 +66,7 @@ impl Control {
             .unwrap_or_default();
         // With a quorum there is work only while provisional tasks remain, or this node still reports no quorum.
         let is_idle = has_quorum && !store.has_provisional_tasks() && !reported.lacks_quorum;
-        if (is_idle && !self.provisional.must_publish) || store.level() < Level::PEERS {
+        if is_idle && !self.provisional.must_publish {
             presence.forget_nodes();
             return;
         }

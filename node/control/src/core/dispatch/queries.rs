@@ -269,6 +269,8 @@ impl Control {
             .warning()
             .or_else(|| diagnostics::lagging_voter(self.leases()));
         findings.local("vote", vote_warning);
+        let is_outdated = self.topology.is_level_outdated(store);
+        findings.local("level", is_outdated.then(diagnostics::outdated_level));
         findings.local("disk", self.outbox.disk_errors().warning());
         findings.local("values", self.replica.refused_values());
         for message in diagnostics::unreadable_records(store) {

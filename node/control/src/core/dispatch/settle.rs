@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use shoal_protocol::peer::lease::{LeaseId, VoterSet};
 use shoal_protocol::peer::message::PeerMessage;
 use shoal_protocol::value::Value;
-use shoal_protocol::{Key, Level, NodeId, Now};
+use shoal_protocol::{Key, NodeId, Now};
 use tracing::debug;
 
 use crate::core::Control;
@@ -145,6 +145,10 @@ impl Control {
 
     /// Tells the shells where traffic goes and which nodes to connect to, if that may have changed.
     fn update_shells(&mut self, now: Now) {
+        if self.catch_up.is_synced() {
+            self.topology.expect_level();
+        }
+
         let is_stale = self.traffic.is_stale() || self.topology.are_links_stale();
         self.is_update_deferred = is_stale && now.time < self.throttle.until();
         if !is_stale || self.is_update_deferred {
@@ -506,17 +510,7 @@ impl Control {
                     self.outbox.push(Action::Driver { task, call });
                 }
                 AgentAction::Adopt(task) => self.outbox.push(Action::Adopt { task }),
-                AgentAction::Report(task, mut report) => {
-                    // Below this level, members may run a version that does not know the field.
-                    if self.replica.store().level() < Level::MOUNTED_DATA {
-                        report.unnamed_volumes = None;
-                    }
-                    if self.replica.store().level() < Level::RELEASES {
-                        report.startup = None;
-                    }
-                    if self.replica.store().level() < Level::STORED_RELEASES {
-                        report.is_interrupted = false;
-                    }
+                AgentAction::Report(task, report) => {
                     debug!(task = %task.short(), state = ?report.state, error = report.error, "task reported");
                     self.write_local_record(
                         Key::TaskStatus(self.me, task),

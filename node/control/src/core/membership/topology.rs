@@ -9,6 +9,7 @@ use shoal_protocol::{Level, NodeId, Time};
 
 use super::nodes::Nodes;
 use super::roles::Roles;
+use crate::core::diagnostics;
 use crate::core::event::{Action, Trust};
 use crate::core::outbox::Outbox;
 use crate::membership::topology::{FALLBACK_MESH_MAX, Topology};
@@ -28,6 +29,8 @@ pub(crate) struct TopologyTracker {
     hubs_lost_at: Option<Time>,
     /// True while this node links to all others for that reason.
     is_falling_back: bool,
+    /// False while a joining node may not have received the record of the cluster's level yet.
+    expects_level: bool,
     /// The last [`Trust`] that was sent to the shells.
     trust: Trust,
     /// True if the view's list of members may be out of date.
@@ -37,9 +40,10 @@ pub(crate) struct TopologyTracker {
 }
 
 impl TopologyTracker {
-    pub(crate) fn new(mesh_limit: usize) -> Self {
+    pub(crate) fn new(mesh_limit: usize, store: &Store) -> Self {
         Self {
             mesh_limit,
+            expects_level: store.cluster().is_some(),
             hubs: BTreeSet::new(),
             hubs_lost_at: None,
             is_falling_back: false,
@@ -57,6 +61,21 @@ impl TopologyTracker {
     /// Schedules an update of the links, because records or voters have changed.
     pub(crate) fn mark_links(&mut self) {
         self.are_links_stale = true;
+    }
+
+    /// Records that this node has caught up, so that a missing level is no longer one that has yet to arrive.
+    pub(crate) fn expect_level(&mut self) {
+        if !std::mem::replace(&mut self.expects_level, true) {
+            self.mark_links();
+        }
+    }
+
+    /// Returns true if the cluster's level is too old for this version.
+    ///
+    /// A daemon of the previous release follows the rules of that level, while this one assumes those of
+    /// [`Level::OLDEST`]. So the two must not be linked, although their protocols would allow it.
+    pub(crate) fn is_level_outdated(&self, store: &Store) -> bool {
+        store.has_outdated_level() && (self.expects_level || store.stored_level().is_some())
     }
 
     /// Tracks whether this node reaches any hub, and schedules the resulting change between star and mesh.
@@ -125,8 +144,11 @@ impl TopologyTracker {
         }
 
         outbox.push(nodes.peers_action(store));
-        let trust = Roles::new(store, nodes, voters).trust();
+        let trust = self.current_trust(store, nodes, voters);
         if trust != self.trust {
+            if self.is_level_outdated(store) && trust.level != self.trust.level {
+                tracing::warn!("{}", diagnostics::outdated_level());
+            }
             self.trust.clone_from(&trust);
             outbox.push(Action::Trust(trust));
         }
@@ -144,10 +166,18 @@ impl TopologyTracker {
         {
             return Some("topology");
         }
-        if !self.are_links_stale && self.trust != Roles::new(store, nodes, voters).trust() {
+        if !self.are_links_stale && self.trust != self.current_trust(store, nodes, voters) {
             return Some("admitted nodes");
         }
         None
+    }
+
+    fn current_trust(&self, store: &Store, nodes: &Nodes, voters: &VoterSet) -> Trust {
+        let mut trust = Roles::new(store, nodes, voters).trust();
+        if self.is_level_outdated(store) {
+            trust.level = Level::CURRENT;
+        }
+        trust
     }
 
     /// Returns the mesh or star that follows from the replicated state.
@@ -169,16 +199,11 @@ impl TopologyTracker {
             }
         }
         // Among peers every node is a manager, and a star needs few hubs.
-        if store.level() >= Level::PEERS && hubs.len() > VOTERS_MAX {
+        if hubs.len() > VOTERS_MAX {
             hubs.retain(|node| roles.is_voter(*node));
         }
 
-        Topology::new(
-            members,
-            self.mesh_limit,
-            |node| hubs.contains(&node),
-            |node| predates_star(node, store),
-        )
+        Topology::new(members, self.mesh_limit, |node| hubs.contains(&node))
     }
 
     /// Replaces a star whose hubs are lost with a mesh, if the cluster is small enough.
@@ -190,15 +215,4 @@ impl TopologyTracker {
         }
         topology
     }
-}
-
-/// Returns whether a node runs a version that needs a link to every other node.
-fn predates_star(node: NodeId, store: &Store) -> bool {
-    if store.level() >= Level::STAR {
-        return false;
-    }
-    store
-        .node_status(node)
-        .and_then(|status| Level::from_version(&status.version))
-        .is_none_or(|level| level < Level::STAR)
 }

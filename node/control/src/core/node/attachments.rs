@@ -7,7 +7,7 @@ use std::time::Duration;
 use shoal_protocol::network::address::{Demand, NetworkDemand, Share};
 use shoal_protocol::object::network::{Block, NetworkRequest, NetworkState};
 use shoal_protocol::spec::{NetworkAttachment, NodeNetwork};
-use shoal_protocol::{Key, Kind, Level, NodeId, ObjectId, ServiceId, TaskId, TaskState, Time};
+use shoal_protocol::{Key, Kind, NodeId, ObjectId, ServiceId, TaskId, TaskState, Time};
 
 use crate::membership::view::Health;
 use crate::network::allocator::shares::{count_free, is_nearly_full};
@@ -357,13 +357,13 @@ impl Assigner<'_> {
     }
 }
 
-/// Returns whether released addresses may cool down: the network has spare ones, and managers allocate them.
+/// Returns whether released addresses may cool down: the network has spare ones.
 fn may_cool_down(store: &Store, network: ObjectId) -> bool {
     let block = store.network(network).and_then(NetworkState::block_in_use);
     let (Some(block), Some(shares)) = (block, store.shares(network)) else {
         return false;
     };
-    store.level() >= Level::NETWORKS && !is_nearly_full(&block, shares)
+    !is_nearly_full(&block, shares)
 }
 
 /// Returns the attachment to a network for an address in it.

@@ -11,7 +11,7 @@ use crate::storage::data::class;
 /// Returns the number of tasks of the node `me` that are about to move.
 pub(crate) fn pending(store: &Store, me: NodeId) -> usize {
     if fitness::unfitness(store, me).is_none() {
-        return 0; // the cluster's level is too low to report it
+        return 0;
     }
     store
         .slots_on(me)

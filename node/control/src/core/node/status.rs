@@ -63,45 +63,16 @@ impl LocalStatus {
         let mut status = NodeStatus {
             votes,
             granted,
+            unfitness: self.fitness.unfitness().cloned(),
+            quorum_since: strays.quorum_since(),
+            strays: strays.proven(),
             ..self.status.clone()
         };
 
-        if level < Level::NETWORKS {
-            status.ranges.clear();
-        }
-        if level < Level::CHECKED_STANDBY {
-            status.volume_checks.clear();
-        }
-        if level < Level::INGRESS_NODES {
-            status.failing_tasks.clear();
-        }
-        if level < Level::MOUNTED_DATA {
-            status.oversized_copies.clear();
-        }
-        if level < Level::GUARDED_UPDATES {
-            status.verdicts.clear();
-        }
-        if level < Level::IMAGE_DATA {
-            status.nonempty_image_volumes.clear();
-        }
-        if level < Level::RELEASES {
-            status.reserved_memory_bytes = 0;
-            status.is_supervised = false;
-        }
-        if level < Level::CDI_DEVICES {
-            status.devices.clear();
-        }
         if level < Level::UNWRITTEN_VOLUMES {
             status.unwritten_volumes.clear();
         }
 
-        if level >= Level::FITNESS {
-            status.unfitness = self.fitness.unfitness().cloned();
-        }
-        if level >= Level::CONTINUITY {
-            status.quorum_since = strays.quorum_since();
-            status.strays = strays.proven();
-        }
         status
     }
 

@@ -7,7 +7,7 @@ use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::TaskTemplate;
 use shoal_protocol::value::NodeStatus;
 use shoal_protocol::value::SlotTask;
-use shoal_protocol::{Key, Level, NodeId, Now, ObjectId, ServiceId, TaskId, TaskState, Time};
+use shoal_protocol::{Key, NodeId, Now, ObjectId, ServiceId, TaskId, TaskState, Time};
 
 use super::attachments::{Attached, Attachments};
 use crate::core::boot::Boot;
@@ -244,8 +244,7 @@ impl Tasks {
         None
     }
 
-    /// Republishes all task reports, because the earlier ones lack the fields of a new level, or were superseded by
-    /// those of a start that a disk rollback erased.
+    /// Republishes all task reports, because the earlier ones were superseded by those of a start that a disk rollback erased.
     pub(crate) fn report_again(&mut self) {
         self.agent.report_again();
     }
@@ -358,8 +357,7 @@ fn annotations(
             routed_ports: routed_ports(service, spec, task, store),
             expected_ports: expected_ports::of_task(store, service, slot, task),
             sharing: spec.sharing(),
-            stable_hostname: (store.level() >= Level::STABLE_HOSTNAMES)
-                .then(|| spec.stable_hostname(slot)),
+            stable_hostname: spec.stable_hostname(slot),
         });
     }
 
@@ -403,7 +401,7 @@ pub(crate) fn skip_drain_if_last(
     // Without another task that time is capped, as new requests wait for the next task meanwhile.
     if let Some(service) = service
         && let Some(spec) = store.service_spec(service)
-        && !routes_of(spec, store).is_empty()
+        && !routes_of(spec).is_empty()
     {
         pre_stop.drain = if has_others {
             grace

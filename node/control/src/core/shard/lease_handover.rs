@@ -1,7 +1,7 @@
 //! Lease handover: restamps the records of a shard with the epoch of its new holder.
 //!
 //! The records of a shard have to carry the epoch of its current holder. Rewriting them would send all tasks to all
-//! nodes, as version 0.1 does with its first plans. Instead, the holder sends the digest of the records, and each node
+//! nodes. Instead, the holder sends the digest of the records, and each node
 //! that has the same records restamps them locally. Equal digests mean equal bodies, so there are never two different
 //! records under one stamp. A node with a different digest starts an anti-entropy session with the holder.
 
@@ -10,7 +10,7 @@ use shoal_protocol::peer::lease::LeaseId;
 use shoal_protocol::peer::message::PeerMessage;
 use shoal_protocol::record::Record;
 use shoal_protocol::value::{Claim, TemplateRef, Value};
-use shoal_protocol::{Key, Level, NodeId, Stamp};
+use shoal_protocol::{Key, NodeId, Stamp};
 use tracing::debug;
 
 use crate::core::membership::nodes::Nodes;
@@ -34,16 +34,6 @@ pub(crate) fn claim_shard(
         epoch,
         seq: 0,
     };
-
-    // Nodes of earlier versions cannot restamp. They get only the claim, and the holder's plans rewrite the records.
-    if store.level() < Level::STAR {
-        let claim = Value::Claim(Claim {
-            lease,
-            holder: replica.me(),
-        });
-        replica.write(Key::Claim(lease), stamp, Some(&claim), outbox);
-        return;
-    }
 
     let (keys, digest) = inherited_records(store, lease, stamp);
     restamp(replica.me(), lease, stamp, &keys, replica, outbox);

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use shoal_protocol::spec::{SPEC_BYTES_MAX, ServiceSpec};
 use shoal_protocol::value::{Slot, TemplateRef};
-use shoal_protocol::{Key, Level, ServiceId, Stamp};
+use shoal_protocol::{Key, ServiceId, Stamp};
 
 use crate::state::store::Store;
 
@@ -23,9 +23,6 @@ pub(super) fn share(
     stamp: Stamp,
 ) -> (Slot, BTreeMap<Key, String>) {
     let mut missing = BTreeMap::new();
-    if store.level() < Level::TEMPLATES {
-        return (slot, missing);
-    }
 
     for task in &mut slot.tasks {
         let hash = match &task.template {

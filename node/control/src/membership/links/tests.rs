@@ -49,12 +49,7 @@ impl Cluster {
                 },
             )
         };
-        let topology = Topology::new(
-            (1..=size).map(NodeId).collect(),
-            32,
-            |node| node.0 == 2,
-            |_| false,
-        );
+        let topology = Topology::new((1..=size).map(NodeId).collect(), 32, |node| node.0 == 2);
         let samples = (2..=size).map(sample).collect();
         let mut cluster = Self {
             links: Links::new(ME, 7),

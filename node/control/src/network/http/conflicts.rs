@@ -12,7 +12,7 @@ use shoal_protocol::spec::{
     NetworkAttachment, NodeNetwork, NodeSpec, PortConfig, PublishMode, ServiceSpec, Transport,
 };
 use shoal_protocol::write::WriteError;
-use shoal_protocol::{Kind, Level, NodeId, ServiceId, TaskId};
+use shoal_protocol::{Kind, NodeId, ServiceId, TaskId};
 
 use super::addresses;
 use super::declared::{self, Declared, ports_of, service_name};
@@ -49,7 +49,7 @@ pub fn check_service(
         before.endpoint_spec.ports == spec.endpoint_spec.ports
             && before.networks() == spec.networks()
     });
-    if is_unchanged || store.level() < Level::HTTP_ROUTES {
+    if is_unchanged {
         return Ok(Vec::new());
     }
 
@@ -81,16 +81,6 @@ pub fn check_service(
         return Ok(warnings);
     }
 
-    if candidate
-        .routes
-        .iter()
-        .any(|route| route.options.tls.uses_dns())
-    {
-        let required = store
-            .level()
-            .require(Level::DNS_CHALLENGES, "a certificate by DNS");
-        required.map_err(|error| WriteError::Precondition(error.to_string()))?;
-    }
     candidate.check_unique()?;
     candidate.check_wildcards()?;
     check_networks(spec, store)?;
@@ -292,7 +282,7 @@ impl Candidate<'_> {
         let Some(before) = self.store.service_spec(self.id) else {
             return BTreeSet::new();
         };
-        let routes = declared::routes_of(before, self.store);
+        let routes = declared::routes_of(before);
         routes.into_iter().map(|route| route.host).collect()
     }
 

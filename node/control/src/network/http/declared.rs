@@ -9,7 +9,7 @@ use shoal_protocol::http::{
     labels,
 };
 use shoal_protocol::spec::ServiceSpec;
-use shoal_protocol::{Key, Kind, Level, NodeId, ObjectId, ServiceId};
+use shoal_protocol::{Key, Kind, NodeId, ObjectId, ServiceId};
 
 use crate::state::store::Store;
 
@@ -52,7 +52,7 @@ impl Declared {
     pub(super) fn with_extra(store: &Store, extra: Vec<(ServiceId, HttpRoute)>) -> Self {
         let mut routes: Vec<(ServiceId, HttpRoute)> = Vec::new();
         for (id, _, spec) in store.services() {
-            routes.extend(routes_of(spec, store).into_iter().map(|route| (id, route)));
+            routes.extend(routes_of(spec).into_iter().map(|route| (id, route)));
         }
         routes.extend(extra);
 
@@ -189,13 +189,8 @@ fn issuer_for(
 }
 
 /// Returns the routes of a stored service that are in effect.
-pub fn routes_of(spec: &ServiceSpec, store: &Store) -> Vec<HttpRoute> {
-    let routes = labels::parse(&spec.labels).unwrap_or_default();
-    if routes.is_empty() || store.level() >= Level::HTTP_ROUTES {
-        routes
-    } else {
-        Vec::new()
-    }
+pub fn routes_of(spec: &ServiceSpec) -> Vec<HttpRoute> {
+    labels::parse(&spec.labels).unwrap_or_default()
 }
 
 /// Returns the ingress nodes: those with the label set to `true`, or, if there are none, all that lack the label.

@@ -72,8 +72,8 @@ pub(super) fn former_routes(store: &Store) -> Vec<(ServiceId, HttpRoute)> {
             continue;
         };
 
-        let current = routes_of(spec, store);
-        for route in routes_of(&previous, store) {
+        let current = routes_of(spec);
+        for route in routes_of(&previous) {
             if !current
                 .iter()
                 .any(|new| new.host == route.host && new.path == route.path)

@@ -10,7 +10,7 @@ use shoal_protocol::http::{
 use shoal_protocol::spec::schedule::ON;
 use shoal_protocol::spec::{PublishMode, ServiceSpec};
 use shoal_protocol::time::human_duration;
-use shoal_protocol::{Level, NodeId, ServiceId, TaskId, WallTime};
+use shoal_protocol::{NodeId, ServiceId, TaskId, WallTime};
 
 use super::acme::dns_job::DnsJob;
 use super::acme::limits::{Usage, is_requested};
@@ -209,26 +209,15 @@ fn order_delay(site: &Site, usage: &Usage<'_>, store: &Store, now: WallTime) -> 
 fn note_ignored_labels(store: &Store, findings: &mut Findings) {
     let notes = store
         .services()
-        .filter_map(|(_, _, spec)| ignored_labels_note(spec, store));
+        .filter_map(|(_, _, spec)| ignored_labels_note(spec));
     for note in notes.take(WARNINGS_MAX) {
         findings.note(note);
     }
 }
 
-fn ignored_labels_note(spec: &ServiceSpec, store: &Store) -> Option<String> {
-    let routes = match labels::parse(&spec.labels) {
-        Ok(routes) => routes,
-        Err(error) => return Some(format!("service {} has no routes: {error}", spec.name)),
-    };
-
-    let route = routes.first()?;
-    if store.level() >= Level::HTTP_ROUTES {
-        return None;
-    }
-    Some(format!(
-        "the labels of service {} publish it as {} after 'shoal upgrade finish'",
-        spec.name, route.host
-    ))
+fn ignored_labels_note(spec: &ServiceSpec) -> Option<String> {
+    let error = labels::parse(&spec.labels).err()?;
+    Some(format!("service {} has no routes: {error}", spec.name))
 }
 
 /// Returns, for ports 80 and 443, why some ingress node does not listen on them.

@@ -242,7 +242,7 @@ pub(crate) fn routed_ports(
         return BTreeSet::new();
     }
 
-    let mut routes = routes_of(spec, store);
+    let mut routes = routes_of(spec);
     routes.dedup_by_key(|route| route.port);
     routes
         .iter()
@@ -413,9 +413,9 @@ fn former_port(id: ServiceId, task: &SlotTask, route: &HttpRoute, store: &Store)
     let spec = store.service_spec(id)?;
 
     // The routes to one port share their tasks, so a route that the update adds follows the others.
-    let mut siblings = routes_of(spec, store);
+    let mut siblings = routes_of(spec);
     siblings.retain(|sibling| sibling.port == route.port);
-    let former = routes_of(&previous, store).into_iter().find(|old| {
+    let former = routes_of(&previous).into_iter().find(|old| {
         siblings
             .iter()
             .any(|new| new.host == old.host && new.path == old.path)

@@ -12,8 +12,8 @@ use shoal_protocol::spec::templates::{self, TaskContext};
 use shoal_protocol::spec::{
     ContainerSpec, EndpointMode, NetworkAttachment, PublishMode, ServiceSpec, TaskTemplate,
 };
-use shoal_protocol::value::{ServiceObject, SlotTask, TaskReport, Value};
-use shoal_protocol::{Key, Kind, Level, NodeId, ObjectId, Record, ServiceId, TaskId, TaskState};
+use shoal_protocol::value::{ServiceObject, SlotTask, TaskReport};
+use shoal_protocol::{Kind, NodeId, ObjectId, ServiceId, TaskId, TaskState};
 
 use super::addresses::{AssignedAddresses, node_owns};
 use super::names::{Caller, NameTable, StackNames, is_sentinel};
@@ -26,26 +26,6 @@ use crate::state::store::Store;
 
 /// The templates of a node's tasks, or the reason why one cannot be read.
 pub type Templates = BTreeMap<TaskId, Result<Arc<TaskTemplate>, String>>;
-
-/// Returns the plan that a starting daemon uses until it has loaded its state and can call [`plan`].
-pub fn initial(records: &[Record]) -> Plan {
-    let record = records.iter().find(|record| record.key == Key::LEVEL);
-    let level = if let Some(Ok(Some(Value::Level(level)))) = record.map(Value::from_record) {
-        level
-    } else {
-        Level::FIRST
-    };
-
-    Plan {
-        may_downgrade: may_downgrade(level),
-        ..Plan::default()
-    }
-}
-
-/// Returns whether a node can still be downgraded to version 0.1. Level 3 is that of version 0.2.
-fn may_downgrade(level: Level) -> bool {
-    level < Level(3)
-}
 
 /// Returns the network plan of the node `me`. `assigned` are the addresses of its containers: tasks, which run
 /// `templates`, and standalone ones.
@@ -74,10 +54,7 @@ pub(crate) fn of_networks(
     templates: &Templates,
     health: &impl Fn(NodeId) -> Health,
 ) -> Plan {
-    let mut plan = Plan {
-        may_downgrade: may_downgrade(store.level()),
-        ..Plan::default()
-    };
+    let mut plan = Plan::default();
     let attachable = add_networks(&mut plan, networks, store, me, assigned);
     if plan.networks.is_empty() {
         return plan;

@@ -112,7 +112,7 @@ impl<'a, 'w> Reconciler<'a, 'w> {
             starts_first,
             has_one_writer,
             surges,
-            prepares: input.prepares && !desired.spec.mode.is_job(),
+            prepares: !desired.spec.mode.is_job(),
             mode: desired.spec.mode.kind(),
             slots: input.slots.clone(),
             fillable: BTreeSet::new(),
@@ -323,7 +323,7 @@ impl<'a, 'w> Reconciler<'a, 'w> {
                 self.desired.kept_task,
                 |task| self.runs_nowhere(task),
             );
-            slot::trim_decisions(&mut slot, self.input.records_decisions);
+            slot::trim_decisions(&mut slot);
 
             let before = self.input.slots.get(&name);
             if cfg!(debug_assertions) {

@@ -91,8 +91,8 @@ pub(crate) fn forget_unplaced(slot: &mut Slot) {
         .retain(|task| should_run(task) || task.node.is_some());
 }
 
-/// Drops the decisions that no longer apply, or all of them unless they `are_recorded` in this cluster.
-pub(super) fn trim_decisions(slot: &mut Slot, are_recorded: bool) {
+/// Drops the decisions that no longer apply.
+pub(super) fn trim_decisions(slot: &mut Slot) {
     // The newest task has no successor, or has outlived it.
     if let Some(position) = head(slot) {
         slot.reasons.remove(&slot.tasks[position].id);
@@ -100,7 +100,7 @@ pub(super) fn trim_decisions(slot: &mut Slot, are_recorded: bool) {
 
     let tasks = &slot.tasks;
     slot.reasons
-        .retain(|id, _| are_recorded && tasks.iter().any(|task| task.id == *id));
+        .retain(|id, _| tasks.iter().any(|task| task.id == *id));
 }
 
 /// Moves a task that has outlived its replacement back to the front of its slot. The first task determines whether the

@@ -105,8 +105,7 @@ impl<'a> Original<'a> {
     /// Returns whether nothing shows that the service may run twice: it has one replica, stops it before the next one
     /// starts, and has no route or published port. A minority starts no such task, as the majority probably runs it.
     pub fn is_singleton(&self) -> bool {
-        let is_exposed =
-            !self.task.ports.is_empty() || !routes_of(self.spec, self.store).is_empty();
+        let is_exposed = !self.task.ports.is_empty() || !routes_of(self.spec).is_empty();
         self.spec.tasks_at_once() == Some(1)
             && self.spec.update_policy().order != UpdateOrder::StartFirst
             && !is_exposed

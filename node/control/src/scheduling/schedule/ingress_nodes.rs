@@ -11,7 +11,7 @@ use shoal_protocol::http::{HTTP_PORT, HTTPS_PORT};
 use shoal_protocol::spec::schedule::{self, trigger_of};
 use shoal_protocol::value::UnfitnessKind;
 use shoal_protocol::write::Write;
-use shoal_protocol::{Level, NodeId, ServiceId, Time};
+use shoal_protocol::{NodeId, ServiceId, Time};
 use tracing::info;
 
 use crate::limits::backoff;
@@ -68,7 +68,7 @@ impl Trigger {
             })
             .filter_map(|(id, job, _)| Some((id, job, job.runs.as_ref()?)))
             .collect();
-        if jobs.is_empty() || store.level() < Level::INGRESS_NODES {
+        if jobs.is_empty() {
             *self = Self::default();
             return Vec::new();
         }

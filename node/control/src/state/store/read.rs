@@ -142,15 +142,23 @@ impl Store {
 
     /// Returns whether nodes without a quorum run provisional tasks for the replicas of lost nodes.
     pub fn covers_lost_nodes(&self) -> bool {
-        self.level() >= Level::PEERS && self.cluster().is_some_and(ClusterObject::covers_lost_nodes)
+        self.cluster().is_some_and(ClusterObject::covers_lost_nodes)
     }
 
-    /// Returns the level of the cluster: what all members can read.
+    /// Returns the level whose rules this node follows: what all linked members can read.
     pub fn level(&self) -> Level {
-        self.entries
-            .get(&Key::LEVEL)
-            .and_then(|entry| plain!(entry, Level).copied())
-            .unwrap_or(Level::FIRST)
+        Level::OLDEST.max(self.stored_level().unwrap_or_default())
+    }
+
+    /// Returns the level that the catalog names. A cluster that version 0.1 has created may have none.
+    pub fn stored_level(&self) -> Option<Level> {
+        let entry = self.entries.get(&Key::LEVEL)?;
+        plain!(entry, Level).copied()
+    }
+
+    /// Returns true unless the catalog says that the upgrade to the previous release was finished.
+    pub fn has_outdated_level(&self) -> bool {
+        self.stored_level() < Some(Level::OLDEST)
     }
 
     /// Returns the alerts that were sent.

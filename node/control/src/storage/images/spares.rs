@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use shoal_protocol::spec::{ContainerSpec, ServiceSpec, validate};
 use shoal_protocol::value::{ServiceObject, SlotTask};
-use shoal_protocol::{Level, NodeId, ServiceId, TaskId};
+use shoal_protocol::{NodeId, ServiceId, TaskId};
 
 use super::{digest_of, pins};
 use crate::membership::view::Health;
@@ -44,16 +44,12 @@ pub struct Keepers<'a> {
 }
 
 impl<'a> Keepers<'a> {
-    /// Finds the members. Below [`Level::PEERS`] none keeps a spare image.
+    /// Finds the members.
     pub fn new(store: &'a Store, health: impl Fn(NodeId) -> Health) -> Self {
-        let members = if store.level() >= Level::PEERS {
-            store
-                .listed()
-                .filter(|node| !health(*node).is_gone())
-                .collect()
-        } else {
-            Vec::new()
-        };
+        let members = store
+            .listed()
+            .filter(|node| !health(*node).is_gone())
+            .collect();
         Self { store, members }
     }
 

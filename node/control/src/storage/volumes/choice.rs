@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use shoal_protocol::docker_api::Promotion;
 use shoal_protocol::volume::{Identity, Promoted, VolumeChange, VolumeRecord, set_aside_from};
 use shoal_protocol::write::WriteError;
-use shoal_protocol::{Level, NodeId, ServiceId, WallTime};
+use shoal_protocol::{NodeId, ServiceId, WallTime};
 
 use super::users::{self, User};
 use super::{
@@ -25,10 +25,6 @@ pub(super) fn of_volume(
     now: WallTime,
 ) -> Result<PlannedPromotion, WriteError> {
     let store = facts.store;
-    store
-        .level()
-        .require(Level::REMEMBERED_DATA, "promoting a copy")
-        .map_err(|error| promotion_refused(volume, error))?;
 
     let node = find_holder(store, volume, node)?;
     let hostname = store.hostname_or_id(node);
@@ -84,9 +80,6 @@ pub(super) fn of_service(
 ) -> PlannedPromotion {
     let store = facts.store;
     let mut planned = PlannedPromotion::default();
-    if store.level() < Level::REMEMBERED_DATA {
-        return planned;
-    }
     let Some(spec) = store.service_spec(service) else {
         return planned;
     };
@@ -209,15 +202,13 @@ pub(super) fn with_primary(store: &Store, record: &VolumeRecord, primary: NodeId
         promoted_from: None,
         destination: None,
         chosen: None,
+        hostname: store.hostname_or_id(primary),
         ..record.clone()
     };
     next.end_probation();
 
     if record.standby == Some(primary) {
         next.standby = Some(record.primary);
-    }
-    if store.level() >= Level::REMEMBERED_DATA {
-        next.hostname = store.hostname_or_id(primary);
     }
     next
 }

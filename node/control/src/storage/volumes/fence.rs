@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use shoal_protocol::volume::{Fence, VolumeRecord};
-use shoal_protocol::{Level, NodeId, ServiceId, Time, WallTime};
+use shoal_protocol::{NodeId, ServiceId, Time, WallTime};
 
 pub(crate) use self::grantor::Grantor;
 pub(crate) use self::holder::{Grant, Holder};
@@ -42,7 +42,7 @@ pub(super) fn terms(
     now: WallTime,
 ) -> Option<Fence> {
     // A primary that is away keeps running under the terms that it knows, so its successor has to wait by those terms.
-    if facts.store.level() < Level::CHECKED_STANDBY || !is_available(facts, record) {
+    if !is_available(facts, record) {
         return record.fence;
     }
 

@@ -4,10 +4,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use shoal_protocol::NodeId;
 use shoal_protocol::spec::OnNodeLoss;
 use shoal_protocol::spec::standby::StandbyPolicy;
 use shoal_protocol::volume::VolumeRecord;
-use shoal_protocol::{Level, NodeId};
 
 use super::users::{self, User};
 use super::{has_copy, is_oversized};
@@ -24,9 +24,6 @@ impl<'a> Group<'a> {
     /// Returns the groups that are promoted as a unit.
     pub(super) fn promoted_together(store: &'a Store) -> Vec<Self> {
         let mut groups: Vec<Self> = Vec::new();
-        if store.level() < Level::STANDBY {
-            return groups;
-        }
 
         for (id, _, spec) in store.services() {
             let Some(policy) = spec.standby() else {
@@ -49,13 +46,8 @@ impl<'a> Group<'a> {
 
     /// Returns the groups that are copied as a unit.
     pub(super) fn copied_together(store: &'a Store) -> Vec<Self> {
-        let parts = Self::promoted_together(store);
-        if store.level() < Level::CHECKED_STANDBY {
-            return parts;
-        }
-
         let mut groups: Vec<Self> = Vec::new();
-        for part in parts {
+        for part in Self::promoted_together(store) {
             match groups.iter_mut().find(|group| group.can_join(&part, store)) {
                 Some(group) => group.absorb(part, StandbyPolicy::joined),
                 None => groups.push(part),

@@ -7,7 +7,7 @@ use std::time::Duration;
 use shoal_protocol::docker_api::{KnownVolume, StandbyStatus, age_text};
 use shoal_protocol::labels::table;
 use shoal_protocol::volume::{StandbyCopy, VolumeRecord, set_aside_from};
-use shoal_protocol::{Level, NodeId, WallTime};
+use shoal_protocol::{NodeId, WallTime};
 
 use super::outage::outage;
 use super::readiness::Obstacle;
@@ -349,10 +349,6 @@ fn lateness(
 
 /// Lists the volumes that services write to and that the loss of one machine would destroy, in one note per remedy.
 fn single_copy_notes(store: &Store) -> Vec<String> {
-    if store.level() < Level::STANDBY {
-        return Vec::new();
-    }
-
     let mut by_remedy: BTreeMap<String, BTreeSet<&str>> = BTreeMap::new();
     for (_, _, spec) in store.services() {
         if !spec.shares_volumes() {

@@ -12,7 +12,7 @@ use shoal_protocol::spec::image_volumes::{are_kept, keeper};
 use shoal_protocol::spec::schedule::SCHEDULE;
 use shoal_protocol::spec::standby::StandbyPolicy;
 use shoal_protocol::volume::{Identity, StandbyCopy, VolumeRecord};
-use shoal_protocol::{Level, NodeId, ServiceId, WallTime};
+use shoal_protocol::{NodeId, ServiceId, WallTime};
 
 use super::{Group, copy_on, is_on_primary, users};
 use crate::state::store::Store;
@@ -53,8 +53,6 @@ pub struct Plan {
     pub late_after: BTreeMap<(ServiceId, String), Duration>,
     /// The volumes that services mount, and that each of these services has the sent files for.
     pub sent: BTreeSet<String>,
-    /// The cluster's level.
-    pub level: Level,
 }
 
 /// The contents of a node's disk, by volume name.
@@ -222,7 +220,6 @@ impl Plan {
             contested,
             still_readable: catch_up::still_readable(store, me),
             late_after: backup_limits(store),
-            level: store.level(),
         }
     }
 
@@ -469,8 +466,7 @@ impl Plan {
         };
 
         // A copy from an earlier cluster stays as it is until the managers have given it a record.
-        let may_get_record = record.is_none() && self.level >= Level::CHECKED_STANDBY;
-        if may_get_record && disk.inherited.contains(name) {
+        if record.is_none() && disk.inherited.contains(name) {
             return None;
         }
         let Some(record) = record.filter(|record| record.identity.id == copy.identity.id) else {
@@ -479,7 +475,7 @@ impl Plan {
 
         // A released copy whose record still names a standby has been replaced by the copy on that node.
         let is_replaced = record.standby.is_some();
-        // Below `Level::REMEMBERED_DATA`, `retired` is not recorded, so the time of the copy stands in for it.
+        // A record that version 0.3 has stored lacks `retired`, so the time of the copy stands in for it.
         let has_expired = now.since(record.retired.max(copy.taken)) >= RETIRED_COPY_KEPT;
         let is_due =
             self.released.contains(name) && (is_replaced || has_expired || disk.needs_room);

@@ -6,7 +6,7 @@ use shoal_protocol::docker_api::{Promotion, age_text};
 use shoal_protocol::value::UnfitnessKind;
 use shoal_protocol::volume::{Probation, Promoted, VolumeChange, VolumeRecord, set_aside_from};
 use shoal_protocol::write::WriteError;
-use shoal_protocol::{Level, NodeId, ServiceId, WallTime};
+use shoal_protocol::{NodeId, ServiceId, WallTime};
 
 use super::outage::outage;
 use super::readiness::{self, Obstacle};
@@ -217,8 +217,7 @@ fn can_send_last_cycle(facts: Facts<'_>, record: &VolumeRecord, node: NodeId) ->
     let has_lost_disk = fitness::fault(store, record.primary)
         .is_some_and(|fault| fault.kind == UnfitnessKind::DiskFailed);
 
-    store.level() >= Level::RELEASES
-        && record.standby == Some(node)
+    record.standby == Some(node)
         && facts.is_up(record.primary)
         && is_on_primary(store, record)
         && !has_lost_disk
@@ -424,15 +423,13 @@ impl Successor {
         let mut changes = Vec::new();
         for &record in records {
             let former = Some(record.primary);
-            let mut next = VolumeRecord {
+            let next = VolumeRecord {
                 identity: choice::after_all_generations(store, record),
                 standby: former,
                 promoted_from: former,
+                promoted: Some(self.describe(facts, record, now)),
                 ..choice::with_primary(store, record, self.node)
             };
-            if store.level() >= Level::CHECKED_STANDBY {
-                next.promoted = Some(self.describe(facts, record, now));
-            }
 
             changes.push(VolumeChange {
                 from: Some(record.clone()),

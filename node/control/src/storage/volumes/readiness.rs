@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use shoal_protocol::spec::ServiceSpec;
 use shoal_protocol::volume::VolumeRecord;
-use shoal_protocol::{Level, NodeId, WallTime};
+use shoal_protocol::{NodeId, WallTime};
 
 use super::{Facts, Group, check_on, copied_at, rival};
 use crate::membership::fitness;
@@ -172,9 +172,6 @@ fn check_fence(
     standby: NodeId,
     now: WallTime,
 ) -> Result<(), Obstacle> {
-    if store.level() < Level::CHECKED_STANDBY {
-        return Ok(());
-    }
     let Some(fence) = record.fence.filter(|fence| fence.witness == standby) else {
         return Err(Obstacle::Pending);
     };

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_protocol::peer::lineage::Lineage;
 use shoal_protocol::volume::{VolumeChange, VolumeRecord};
-use shoal_protocol::{Level, NodeId, WallTime};
+use shoal_protocol::{NodeId, WallTime};
 
 use super::users::{self, User};
 use super::{
@@ -187,8 +187,7 @@ fn follow(store: &Store, record: &VolumeRecord) -> Option<VolumeRecord> {
 /// rejected that minority's recovery. The node with the stray volume then sets it aside.
 fn overrule_stray(facts: Facts<'_>, record: &VolumeRecord) -> Option<VolumeRecord> {
     let store = facts.store;
-    let is_due = store.level() >= Level::REMEMBERED_DATA
-        && store.lineage().is_some_and(Lineage::is_started_by_majority)
+    let is_due = store.lineage().is_some_and(Lineage::is_started_by_majority)
         && is_available(facts, record)
         && record.destination.is_none()
         && move_destination(store, record).is_none()
@@ -209,9 +208,6 @@ fn refreshed(facts: Facts<'_>, subject: Subject<'_>, record: &VolumeRecord) -> V
     let store = facts.store;
     let mut next = record.clone();
     next.namesakes = namesakes(facts, subject, record);
-    if store.level() < Level::REMEMBERED_DATA {
-        return next;
-    }
 
     next.services = users::remembered(store, &next, subject.users);
     if let Some(hostname) = store.hostname(record.primary) {
@@ -326,9 +322,7 @@ fn is_replaced(facts: Facts<'_>, subject: Subject<'_>, record: &VolumeRecord) ->
 /// volume holds a service's data, while a copy is kept, and while another node could return with an older generation.
 fn retire(store: &Store, mut record: VolumeRecord, now: WallTime) -> Option<VolumeRecord> {
     if record.standby.take().is_some() {
-        if store.level() >= Level::REMEMBERED_DATA {
-            record.retired = now;
-        }
+        record.retired = now;
         return Some(record);
     }
 

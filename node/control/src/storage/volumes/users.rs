@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use shoal_protocol::NodeId;
 use shoal_protocol::spec::data_class::DataClass;
 use shoal_protocol::spec::image_volumes::keeper;
 use shoal_protocol::spec::{OnNodeLoss, ServiceSpec};
 use shoal_protocol::volume::VolumeRecord;
-use shoal_protocol::{Level, NodeId};
 
 use super::EARLIER_CLUSTER;
 use crate::scheduler::{Cluster, Node, Request};
@@ -27,14 +27,11 @@ pub(super) fn volumes_of<'a>(store: &'a Store, user: User<'a>) -> BTreeSet<&'a s
         .common_mounts()
         .map(|mount| mount.source.as_str())
         .collect();
-    if store.level() >= Level::MOUNTED_DATA {
-        let of_image = data::image_volumes(store, user).into_keys();
-        names.extend(of_image.filter(|name| {
-            spec.standby().is_some()
-                || store.volume(name).is_some()
-                || data::is_written(store, name)
-        }));
-    }
+
+    let of_image = data::image_volumes(store, user).into_keys();
+    names.extend(of_image.filter(|name| {
+        spec.standby().is_some() || store.volume(name).is_some() || data::is_written(store, name)
+    }));
     names
 }
 
@@ -52,10 +49,7 @@ pub(super) fn by_volume(store: &Store) -> BTreeMap<&str, Vec<User<'_>>> {
 /// Returns true if a service keeps data in a volume: it writes to it, has one such volume in the whole cluster, and has
 /// not agreed to start without it.
 pub(super) fn keeps_data_in(store: &Store, spec: &ServiceSpec, name: &str) -> bool {
-    store.level() >= Level::REMEMBERED_DATA
-        && spec.shares_volumes()
-        && writes(spec, name)
-        && !accepts_loss(store, spec)
+    spec.shares_volumes() && writes(spec, name) && !accepts_loss(store, spec)
 }
 
 /// Returns true if a service writes to a volume. A volume that is kept for an image always counts as written, since

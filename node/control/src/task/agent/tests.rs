@@ -79,7 +79,7 @@ fn wanted(desired: TaskState) -> Assignment {
             routed_ports: Default::default(),
             expected_ports: Default::default(),
             sharing: Default::default(),
-            stable_hostname: None,
+            stable_hostname: "web-task-2".to_owned(),
         }),
         attachments: Ok(Vec::new()),
         ports: Vec::new(),
@@ -374,7 +374,7 @@ fn templates_are_filled_in_for_the_node_or_reject_the_task() {
             routed_ports: Default::default(),
             expected_ports: Default::default(),
             sharing: Default::default(),
-            stable_hostname: None,
+            stable_hostname: "web-task-2".to_owned(),
         });
         Assignment {
             template: Ok(Arc::new(template)),
@@ -464,8 +464,7 @@ fn only_a_task_with_data_and_no_other_name_gets_the_host_name_of_its_slot() {
         let json = format!(
             r#"{{"ContainerSpec":{{"Image":"a","Hostname":"{hostname}","Mounts":[{mounts}]}}}}"#
         );
-        let mut wanted = wanted(TaskState::Running);
-        wanted.annotations.as_mut().unwrap().stable_hostname = Some("web-task-2".to_owned());
+        let wanted = wanted(TaskState::Running);
         let node = NodeIdentity::new(NodeId(1), ClusterId(1), &Default::default());
 
         let template = plan::read(&json).unwrap();

@@ -11,8 +11,8 @@ use std::time::{Duration, Instant, SystemTime};
 use rustix::fs::{MemfdFlags, memfd_create};
 use shoal_containers::driver::volumes::tree_bytes;
 use shoal_containers::embedded::cgroup;
+use shoal_protocol::NodeId;
 use shoal_protocol::spec::standby::StandbyPolicy;
-use shoal_protocol::{Level, NodeId};
 use tokio::runtime::Handle;
 
 use super::{Source, Version};
@@ -51,8 +51,6 @@ pub(super) struct Cycle {
     pub(super) node: Arc<Standby>,
     pub(super) runtime: Handle,
     pub(super) standby: NodeId,
-    /// The cluster's level, as the standby knows it.
-    pub(super) level: Level,
     pub(super) policy: StandbyPolicy,
     pub(super) sources: Vec<Source>,
     pub(super) requested: Instant,
@@ -111,10 +109,8 @@ impl Cycle {
         // The standby may ask again as soon as it has the commit, so the sources are dropped before it is sent.
         for (volume, mut source) in self.sources.into_iter().enumerate() {
             source.remember(cycle);
-            if self.level >= Level::CHECKED_STANDBY {
-                let json = serde_json::to_vec(&source.next_sample())?;
-                out.segment(&Message::Sample { volume }, |out| out.write_all(&json))?;
-            }
+            let json = serde_json::to_vec(&source.next_sample())?;
+            out.segment(&Message::Sample { volume }, |out| out.write_all(&json))?;
         }
 
         out.message(&Message::Commit(Commit {
@@ -162,10 +158,6 @@ impl Cycle {
     }
 
     fn send_checkpoint(&mut self, out: &FrameWriter) -> io::Result<()> {
-        if self.level < Level::CHECKED_STANDBY {
-            return Ok(());
-        }
-
         let cycle = rand::random();
         let mut bytes = 0;
         for source in &mut self.sources {

@@ -99,12 +99,9 @@ impl World {
         let ids: Vec<NodeId> = (0..size).map(|_| NodeId(random.random())).collect();
         let (records, leases) = bootstrap::records(ids[0], ids[WORKER..].iter().copied(), now.wall);
         let managers = &ids[..MANAGERS];
-        let topology = Topology::new(
-            ids.iter().copied().collect(),
-            MESH_LIMIT_DEFAULT,
-            |id| managers.contains(&id),
-            |_| false,
-        );
+        let topology = Topology::new(ids.iter().copied().collect(), MESH_LIMIT_DEFAULT, |id| {
+            managers.contains(&id)
+        });
         let model = |at: usize| {
             if at > WORKER {
                 let turn = managers
@@ -396,7 +393,7 @@ impl World {
             }
             if receiver <= WORKER && !is_routine {
                 self.machines[receiver].meter.news_bytes +=
-                    message.encode(Level::CURRENT)?.len() as u64;
+                    shoal_protocol::codec::encode(message)?.len() as u64;
             }
             self.push(
                 1,

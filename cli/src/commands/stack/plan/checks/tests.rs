@@ -53,7 +53,7 @@ fn the_users_of_a_route_are_stored_as_nodes_read_them() {
         utf16(&format!("{ada}\r\n{bob}\r\n")),
         format!("{ada}\r{bob}\r").into_bytes(),
     ] {
-        let mut fixture = Fixture::upgraded();
+        let mut fixture = Fixture::new();
         fs::write(fixture.path("team"), content).unwrap();
 
         let plan = fixture.plan(PRIVATE_SITE).unwrap();
@@ -64,7 +64,7 @@ fn the_users_of_a_route_are_stored_as_nodes_read_them() {
 
 #[test]
 fn a_route_gets_the_current_version_of_external_users() {
-    let mut fixture = Fixture::upgraded();
+    let mut fixture = Fixture::new();
     for name in ["bob", "ada"] {
         fixture.write("team", &user(name));
         fixture.deploy(PRIVATE_SITE);

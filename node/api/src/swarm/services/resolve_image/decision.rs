@@ -23,7 +23,7 @@ pub(crate) struct TaggedImage {
     /// A digest of the configuration and the layers; empty if the ID already is such a digest. With containerd's image
     /// store, the ID also depends on how the layers are compressed.
     pub(super) content: String,
-    /// A digest of the layers alone, which is the same with every engine; empty from version 0.4.
+    /// A digest of the layers alone, which is the same with every engine.
     pub(super) layers: String,
     /// The creation time, in nanoseconds since 1970.
     pub(super) created: u64,
@@ -40,7 +40,7 @@ impl TaggedImage {
         !self.layers.is_empty() && !other.layers.is_empty() && self.layers != other.layers
     }
 
-    /// Nodes of version 0.4 with Docker Engine report whole seconds.
+    /// Engines differ in the precision of this time.
     fn created_seconds(&self) -> u64 {
         self.created / 1_000_000_000
     }

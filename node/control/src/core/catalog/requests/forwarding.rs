@@ -11,7 +11,6 @@ use super::Requests;
 use crate::core::catalog::disk_full;
 use crate::core::catalog::origin::Origin;
 use crate::core::catalog::proposer::Proposer;
-use crate::core::catalog::write_rules::level;
 use crate::core::event::{Action, RequestId};
 use crate::core::leadership::Leadership;
 use crate::core::membership::nodes::Nodes;
@@ -62,11 +61,6 @@ impl Requests {
             && disk_full::write_needs_space(write, store)
         {
             return Err(WriteError::Storage(refusal.to_owned()));
-        }
-
-        // The holder would run the same check, but a version that does not know this request could not respond.
-        if let Write::RaiseLevel { to } = write {
-            level::check(*to, store)?;
         }
 
         write.check()

@@ -134,9 +134,9 @@ fn check_services(ids: impl ExactSizeIterator<Item = ServiceId>) -> Result<(), W
 
 #[cfg(test)]
 mod tests {
+    use shoal_protocol::WallTime;
     use shoal_protocol::write::Write;
     use shoal_protocol::write::handover::ServiceChange;
-    use shoal_protocol::{Level, WallTime};
 
     use super::*;
 
@@ -180,7 +180,6 @@ mod tests {
 
     fn two_services() -> Store {
         let mut store = Store::default();
-        rehearse(&mut store, Key::LEVEL, Some(&Value::Level(Level::CURRENT))).unwrap();
         let both = batch(&store, &[(A, 81), (B, 82)]);
         write(&mut store, Write::ServiceBatch(both)).unwrap();
         store

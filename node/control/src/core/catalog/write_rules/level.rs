@@ -12,7 +12,10 @@ pub(super) fn raise(
     store: &Store,
     at: WriteVersion,
 ) -> Result<PlannedWrite, WriteError> {
-    check(to, store)?;
+    // A node with an outdated level links only to nodes of this version, and members that are down must not block those.
+    if !store.has_outdated_level() {
+        check(to, store)?;
+    }
     if to <= store.level() {
         return Ok(PlannedWrite::unchanged(0));
     }
@@ -25,7 +28,7 @@ pub(super) fn raise(
 
 /// Refuses a level that some member cannot read, or may not be able to read. Nodes that are down count too, as they
 /// will come back.
-pub(in crate::core) fn check(to: Level, store: &Store) -> Result<(), WriteError> {
+fn check(to: Level, store: &Store) -> Result<(), WriteError> {
     let mut behind = Vec::new();
     for node in store.listed() {
         let name = store.hostname_or_id(node);
@@ -60,7 +63,7 @@ mod tests {
     use super::super::tests::apply_write;
     use super::*;
 
-    const RAISE: Write = Write::RaiseLevel { to: Level(3) };
+    const RAISE: Write = Write::RaiseLevel { to: Level::CURRENT };
 
     fn report(store: &mut Store, node: u128, version: &str) {
         let id = NodeId(node);
@@ -89,7 +92,50 @@ mod tests {
 
     #[test]
     fn an_upgrade_is_finished_only_once_every_member_runs_the_new_version() {
+        let mut store = three_managers(Some(Level::OLDEST));
+        report(&mut store, 1, "0.8.0");
+        report(&mut store, 2, "0.7.0");
+        let refused = apply_write(&mut store, &RAISE).unwrap_err();
+        let unknown = NodeId(3);
+        let want = format!(
+            "failed to finish the upgrade to 0.8: n2 runs 0.7.0, the version of {unknown} is not known; upgrade these \
+             nodes, or remove them from the cluster"
+        );
+        assert_eq!(refused, want);
+        assert_eq!(store.level(), Level::OLDEST);
+        report(&mut store, 2, "0.8.1");
+        report(&mut store, 3, "0.9.0");
+        apply_write(&mut store, &RAISE).unwrap();
+        assert_eq!(store.level(), Level::CURRENT);
+        assert_eq!(apply_write(&mut store, &RAISE), Ok(0), "it stays as it is");
+        assert!(apply_write(&mut store, &Write::RaiseLevel { to: Level(10) }).is_err());
+    }
+
+    #[test]
+    fn an_outdated_level_is_raised_without_waiting_for_members() {
+        for stored in [None, Some(Level(3)), Some(Level(7))] {
+            let mut store = three_managers(stored);
+            report(&mut store, 2, "0.6.0");
+            assert_eq!(store.level(), Level::OLDEST, "{stored:?}");
+
+            apply_write(&mut store, &RAISE).unwrap();
+            assert_eq!(store.level(), Level::CURRENT, "{stored:?}");
+        }
+    }
+
+    fn three_managers(level: Option<Level>) -> Store {
         let mut store = Store::new();
+        if let Some(level) = level {
+            store
+                .put(
+                    Key::LEVEL,
+                    Default::default(),
+                    NodeId(1),
+                    Some(&Value::Level(level)),
+                )
+                .unwrap();
+        }
+
         for id in [1, 2, 3].map(NodeId) {
             let admit = Write::AdmitNode {
                 id,
@@ -98,21 +144,6 @@ mod tests {
             };
             apply_write(&mut store, &admit).unwrap();
         }
-        report(&mut store, 1, "0.2.0");
-        report(&mut store, 2, "0.1.0");
-        let refused = apply_write(&mut store, &RAISE).unwrap_err();
-        let unknown = NodeId(3);
-        let want = format!(
-            "failed to finish the upgrade to 0.2: n2 runs 0.1.0, the version of {unknown} is not known; upgrade these \
-             nodes, or remove them from the cluster"
-        );
-        assert_eq!(refused, want);
-        assert_eq!(store.level(), Level::FIRST);
-        report(&mut store, 2, "0.2.1");
-        report(&mut store, 3, "0.3.0");
-        apply_write(&mut store, &RAISE).unwrap();
-        assert_eq!(store.level(), Level(3));
-        assert_eq!(apply_write(&mut store, &RAISE), Ok(0), "it stays as it is");
-        assert!(apply_write(&mut store, &Write::RaiseLevel { to: Level(4) }).is_err());
+        store
     }
 }

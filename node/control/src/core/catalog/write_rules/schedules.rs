@@ -9,7 +9,7 @@ use shoal_protocol::spec::ServiceSpec;
 use shoal_protocol::spec::schedule::{self, SCHEDULE, Schedule, Trigger, ZONE, trigger_of};
 use shoal_protocol::value::{Run, Runs, ServiceObject, Value};
 use shoal_protocol::write::WriteError;
-use shoal_protocol::{Key, Level, NodeId, ServiceId, WallTime};
+use shoal_protocol::{Key, NodeId, ServiceId, WallTime};
 
 use super::{PlannedWrite, WriteVersion, missing_object};
 use crate::state::store::Store;
@@ -29,16 +29,9 @@ pub(super) fn with_runs(
     // such a service can still be updated and rolled back.
     let is_new = !service.rolled_back && schedule::is_changed(spec, store.service_spec(id));
     let trigger = trigger_of(spec);
-    if is_new && trigger == Some(Trigger::DnsChallenge) {
-        let level = store.level();
-        let required = level.require(Level::DNS_CHALLENGES, "a job that sets DNS records");
-        required.map_err(|error| WriteError::Precondition(error.to_string()))?;
-    }
 
     let warning = match Schedule::of(spec) {
-        // Below the level that a schedule needs, no runs are stored, as some members might be unable to read them.
-        Ok(Some(_)) if trigger.is_some() && store.level() < Level::INGRESS_NODES => None,
-        Ok(Some(schedule)) if store.level() >= Level::SCHEDULES => {
+        Ok(Some(schedule)) => {
             match (trigger, store.service(id)) {
                 (Some(Trigger::IngressNodes), Some(current)) => {
                     service.ingress_nodes.clone_from(&current.ingress_nodes)
@@ -51,7 +44,7 @@ pub(super) fn with_runs(
             service.runs = Some(carry_over(id, spec, &schedule, store, at.wall));
             Some(announcement(spec, &schedule, at.wall))
         }
-        Ok(_) => None,
+        Ok(None) => None,
         Err(error) if is_new => return Err(WriteError::Invalid(error.to_string())),
         Err(error) => Some(format!("{} has no schedule: {error}", spec.name)),
     };

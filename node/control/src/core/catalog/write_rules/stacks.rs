@@ -4,15 +4,13 @@
 //! plans the next one. It ends in the write by which a client begins to change services by itself.
 
 use shoal_protocol::labels::table::LOCK_SUPERSEDED;
-use shoal_protocol::object::FileSpec;
-use shoal_protocol::spec::{LABEL_STACK, ServiceSpec};
 use shoal_protocol::stack::{
     Copies, RELEASES_MAX, ReleaseEntry, ReleaseState, Snapshot, StackRecord,
 };
 use shoal_protocol::value::{ServiceObject, Value};
 use shoal_protocol::write::WriteError;
 use shoal_protocol::write::stack::{Advance, Effect, StackChange};
-use shoal_protocol::{Key, Kind, Level, ObjectId};
+use shoal_protocol::{Key, Kind, ObjectId};
 
 use super::{PlannedWrite, WriteVersion, plan_write};
 use crate::scheduling::releases::{self, Lock, Phase};
@@ -30,12 +28,6 @@ pub(super) fn plan(
     store: &Store,
     at: WriteVersion,
 ) -> Result<PlannedWrite, WriteError> {
-    let supported = store.level().require(
-        Level::STORED_RELEASES,
-        "a release that the cluster carries out",
-    );
-    supported.map_err(|error| WriteError::Precondition(error.to_string()))?;
-
     let record = store.stack(name);
     let changes = match (change, record) {
         (
@@ -86,7 +78,7 @@ pub(super) fn with_supersession(
 ) -> PlannedWrite {
     for record in store.stacks().filter(|record| record.is_active()) {
         let mut changes = planned.changes.iter();
-        let Some(lock) = changes.find_map(|change| takeover(record, change, store)) else {
+        let Some(lock) = changes.find_map(|change| takeover(record, change)) else {
             continue;
         };
 
@@ -98,36 +90,14 @@ pub(super) fn with_supersession(
 }
 
 /// Returns the lock whose holder takes a stack over with this change.
-fn takeover(record: &StackRecord, change: &(Key, Option<Value>), store: &Store) -> Option<Lock> {
-    if let (Key::Object(Kind::Config, _), Some(Value::Object(config))) = change
-        && config.head.name == record.lock
-    {
-        return Lock::read(&config.head).filter(|lock| match lock.phase {
-            Phase::Writing => true,
-            // An older client would take held services for those of a dead one.
-            Phase::Unknown => !ended_holds(record, store).is_empty(),
-            Phase::Building | Phase::Planning => false,
-        });
+fn takeover(record: &StackRecord, change: &(Key, Option<Value>)) -> Option<Lock> {
+    let (Key::Object(Kind::Config, _), Some(Value::Object(config))) = change else {
+        return None;
+    };
+    if config.head.name != record.lock {
+        return None;
     }
-
-    let (.., lock) = releases::lock(record, store)?;
-    (lock.phase == Phase::Unknown && changes_stack(record, change, store)).then_some(lock)
-}
-
-/// Returns true for a change of a stack's service, and for the removal of one of its configs, such as a rollback record.
-fn changes_stack(record: &StackRecord, change: &(Key, Option<Value>), store: &Store) -> bool {
-    let is_of_stack = |spec: &ServiceSpec| spec.stack() == Some(&record.name);
-    match change {
-        (Key::Service(_), Some(Value::Service(service))) => {
-            ServiceSpec::read(&service.spec).is_ok_and(|spec| is_of_stack(&spec))
-        }
-        (Key::Service(id), None) => store.service_spec(*id).is_some_and(is_of_stack),
-        (Key::Object(Kind::Config, id), None) => store
-            .object(Kind::Config, *id)
-            .and_then(|config| FileSpec::read(&config.spec).ok())
-            .is_some_and(|config| config.labels.get(LABEL_STACK) == Some(&record.name)),
-        _ => false,
-    }
+    Lock::read(&config.head).filter(|lock| lock.phase == Phase::Writing)
 }
 
 fn submit(

@@ -7,7 +7,7 @@ use shoal_protocol::spec::{OnNodeLoss, ServiceSpec, volume_sharing};
 use shoal_protocol::value::Value;
 use shoal_protocol::volume::{STANDBY_VOLUMES_MAX, VolumeChange};
 use shoal_protocol::write::WriteError;
-use shoal_protocol::{Key, Level, ServiceId};
+use shoal_protocol::{Key, ServiceId};
 
 use super::{PlannedWrite, WriteVersion};
 use crate::scheduler::{Node, Request};
@@ -19,8 +19,6 @@ pub(super) fn update(
     store: &Store,
     at: WriteVersion,
 ) -> Result<PlannedWrite, WriteError> {
-    check_level(store)?;
-
     let mut planned = PlannedWrite::unchanged(at.index);
     for VolumeChange { from, to } in changes {
         let Some(name) = to.as_ref().or(from.as_ref()).map(|record| &record.name) else {
@@ -67,12 +65,11 @@ fn may_share_node(id: ServiceId, specs: [&ServiceSpec; 2], store: &Store) -> boo
     })
 }
 
-/// Checks a service that uses standby copies: the cluster's level, its settings, and the limit on volumes with one.
+/// Checks a service that uses standby copies: its settings, and the limit on volumes with one.
 fn check_standby(id: ServiceId, spec: &ServiceSpec, store: &Store) -> Result<(), WriteError> {
     // An earlier version accepted the label with any value. Such a service can be updated if the label is unchanged.
     let is_inherited = store.service_spec(id).is_some_and(|before| {
-        let is_idle = before.standby().is_none() || store.level() < Level::STANDBY;
-        is_idle && before.labels.get(STANDBY) == spec.labels.get(STANDBY)
+        before.standby().is_none() && before.labels.get(STANDBY) == spec.labels.get(STANDBY)
     });
     // The cluster's default, the second argument, does not matter: only a label can ask for promotion.
     let promotes = matches!(
@@ -84,7 +81,6 @@ fn check_standby(id: ServiceId, spec: &ServiceSpec, store: &Store) -> Result<(),
         return Ok(());
     }
 
-    check_level(store)?;
     spec.check_standby()
         .map_err(|error| WriteError::Invalid(error.to_string()))?;
 
@@ -104,11 +100,4 @@ fn check_standby(id: ServiceId, spec: &ServiceSpec, store: &Store) -> Result<(),
         )));
     }
     Ok(())
-}
-
-fn check_level(store: &Store) -> Result<(), WriteError> {
-    store
-        .level()
-        .require(Level::STANDBY, "a standby copy")
-        .map_err(|error| WriteError::Precondition(error.to_string()))
 }

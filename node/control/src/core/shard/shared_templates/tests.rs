@@ -122,62 +122,23 @@ fn bytes(control: &Control) -> (usize, usize) {
     )
 }
 
-/// Shows the sizes with `--no-capture`.
 #[test]
 #[cfg_attr(not(feature = "long"), ignore = "slow without optimisation")]
 fn a_task_takes_few_bytes_whatever_its_template_is() {
-    let mut earlier = boot(status());
-    earlier.records.retain(|record| record.key != Key::LEVEL);
-    let sizes = [Control::new(earlier, at(0)), single_manager(status())].map(|mut control| {
-        let mut disk = Disk::default();
-        run(&mut control, &mut disk, 0, 4_000);
-        create(
-            &mut control,
-            &mut disk,
-            spec("shoal/whoami:latest", 1_000, false),
-            4_000,
-        );
-        assert_eq!(control.store().slots(ID).count(), 1_000);
-        let (all, largest) = bytes(&control);
-        println!(
-            "level {}: 1,000 tasks take {all} bytes, a slot {largest} at most",
-            control.store().level()
-        );
-        (all, largest)
-    });
-    let [(before, _), (after, slot)] = sizes;
-    assert!(slot < 100, "{slot}");
-    assert!(
-        after < 1_000 * 100 + 1_000 && after * 3 < before,
-        "{before} to {after}"
-    );
-}
-
-#[test]
-#[cfg_attr(not(feature = "long"), ignore = "slow without optimisation")]
-fn templates_are_shared_once_all_nodes_know_them() {
-    let mut earlier = boot(status());
-    earlier.records.retain(|record| record.key != Key::LEVEL);
-    let mut control = Control::new(earlier, at(0));
+    let mut control = single_manager(status());
     let mut disk = Disk::default();
     run(&mut control, &mut disk, 0, 4_000);
-    create(&mut control, &mut disk, spec("a", 2, false), 4_000);
-    assert_eq!(forms(&control), (0, 0, 2));
-    write(
+    create(
         &mut control,
         &mut disk,
-        Write::RaiseLevel { to: Level::CURRENT },
-        5_000,
+        spec("shoal/whoami:latest", 1_000, false),
+        4_000,
     );
-    update(&mut control, &mut disk, spec("a", 3, false), 6_000);
-    assert_eq!(
-        forms(&control),
-        (1, 1, 2),
-        "what is not written again stays as it is"
-    );
-    let mut next = next_holder(&control, |_| true);
-    run(&mut next, &mut disk, 0, 10_000);
-    assert_eq!(forms(&next), (1, 3, 0));
+    assert_eq!(control.store().slots(ID).count(), 1_000);
+
+    let (all, largest_slot) = bytes(&control);
+    assert!(largest_slot < 100, "{largest_slot}");
+    assert!(all < 1_000 * 100 + 1_000, "{all}");
 }
 
 #[test]

@@ -5,12 +5,7 @@ use super::*;
 /// Returns the view of worker 10 of 40 nodes, whose manager is node 1. It has a link to its neighbour 11, not to 20.
 fn spoke() -> View {
     let mut view = View::new(id(10), Time(0));
-    let topology = Topology::new(
-        (1..=40).map(id).collect(),
-        32,
-        |node| node == id(1),
-        |_| false,
-    );
+    let topology = Topology::new((1..=40).map(id).collect(), 32, |node| node == id(1));
     view.handle_event(Event::Members(topology), Time(0));
     [1, 11]
         .into_iter()

@@ -20,8 +20,7 @@ pub(in crate::network::http) const WEEK: Duration = Duration::from_secs(7 * 86_4
 /// Age after which an order is no longer validated.
 pub(super) const VALIDATION_TIMEOUT: Duration = HOUR;
 
-/// Sentinel for the end of a site's backoff: a user has requested an order that is not placed yet. Earlier versions
-/// read it as an expired backoff.
+/// Sentinel for the end of a site's backoff: a user has requested an order that is not placed yet.
 pub(in crate::network::http) const REQUESTED: WallTime = WallTime(1);
 
 /// Upper bound on the timestamps in one list of a record. The oldest are dropped.

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use shoal_protocol::NodeId;
 use shoal_protocol::network::overlay_path::{Obstacle, PathKind};
 use shoal_protocol::object::network::MTU_OPTION;
-use shoal_protocol::{Level, NodeId};
 
 use crate::membership::view::Health;
 use crate::state::store::Store;
@@ -18,28 +18,10 @@ const NAMED_MAX: usize = 3;
 
 /// Adds one note for each obstacle that live nodes report.
 pub fn check(store: &Store, health: impl Fn(NodeId) -> Health, findings: &mut Findings) {
-    if store.level() < Level::KERNEL_PATHS {
-        let attached = store.listed().filter(|node| has_networks(store, *node));
-        if attached.count() > 1 {
-            findings.note(
-                "networks take a slower path than WireGuard while members may be of an older version; upgrade all \
-                 nodes, then run 'shoal upgrade finish'",
-            );
-        }
-        return;
-    }
-
     let places = places_by_obstacle(store, health);
     for ((kind, obstacle), places) in places.iter().take(NOTES_MAX) {
         findings.note(describe(*kind, *obstacle, places));
     }
-}
-
-/// Reports whether any task of a node is attached to a network.
-fn has_networks(store: &Store, node: NodeId) -> bool {
-    store
-        .reports_of(node)
-        .any(|(_, report)| !report.networks.is_empty())
 }
 
 /// Returns the names of the live nodes, or pairs of them, at which each obstacle is reported.

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use shoal_protocol::NodeId;
 use shoal_protocol::network::overlay_path::PathKind;
 use shoal_protocol::spec::cluster::DATA_PATH_PORT;
-use shoal_protocol::{Level, NodeId};
 
 use crate::network::overlay::Plan;
 use crate::state::store::Store;
@@ -44,10 +44,9 @@ impl PlannedPeer {
 }
 
 impl PathPlan {
-    /// Returns the paths for the networks of a plan. There are none while a node can be downgraded, since an older
-    /// daemon would leave the devices open to removed nodes.
+    /// Returns the paths for the networks of a plan.
     pub fn new(store: &Store, me: NodeId, plan: &Plan, is_on_demand: bool) -> Self {
-        if store.level() < Level::KERNEL_PATHS || plan.networks.is_empty() {
+        if plan.networks.is_empty() {
             return Self::default();
         }
         let Some(cluster) = store.cluster() else {

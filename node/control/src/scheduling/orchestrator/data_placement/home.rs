@@ -60,9 +60,7 @@ impl DataPlacement<'_, '_> {
 
     /// Updates the home of a slot from the report of its newest task that has started.
     pub(crate) fn remember_home(&self, slot: &mut Slot) {
-        if !self.input.remembers_homes
-            || !matches!(self.desired.spec.mode.kind(), ModeKind::Replicated { .. })
-        {
+        if !matches!(self.desired.spec.mode.kind(), ModeKind::Replicated { .. }) {
             return;
         }
 

@@ -13,7 +13,7 @@ use crate::scheduling::orchestrator::{is_lost, restart_policy, slot};
 impl Reconciler<'_, '_> {
     /// Records when tasks were first seen running or ended, and counts failures.
     pub(super) fn observe(&mut self) {
-        if !self.observations.is_recovered && self.input.records_decisions {
+        if !self.observations.is_recovered {
             for slot in self.input.slots.values() {
                 self.recover_times(slot);
             }
@@ -63,7 +63,6 @@ impl Reconciler<'_, '_> {
         };
         let is_known = slot.passed.is_some_and(|(id, _)| id == task.id);
         if !is_known
-            && self.input.records_decisions
             && let Some(&passed) = self.observations.passed.get(&task.id)
             && let Some(clock) = self.node_of(task).and_then(|node| node.clock)
         {

@@ -114,7 +114,7 @@ impl Reconciler<'_, '_> {
             self.observations
                 .note_restart(name, slot.tasks[position].index, now);
         }
-        if self.input.counts_restarts && !is_rejected && !ended_with_node {
+        if !is_rejected && !ended_with_node {
             count_restart(slot, state, &note, self.input.now.wall);
         }
         let was_staged = is_staged(&slot.tasks[position]);

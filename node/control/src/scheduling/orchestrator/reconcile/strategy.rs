@@ -38,7 +38,7 @@ impl Strategy {
             starts_first = false;
             policy.order = UpdateOrder::StopFirst;
         }
-        let guard = traits.guard(spec).filter(|_| input.guards);
+        let guard = traits.guard(spec);
 
         if policy.failure_action == FailureAction::Rollback && !desired.has_previous {
             policy.failure_action = FailureAction::Pause;

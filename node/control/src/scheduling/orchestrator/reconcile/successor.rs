@@ -6,8 +6,7 @@
 //!
 //! If the successor cannot be prepared, the predecessor keeps running, and the update fails or other nodes are tried
 //! with backoff. Two steps can still fail later: Docker Engine checks the user at the start, and a container with named
-//! volumes is created after the old task has ended. Nodes of version 0.1 cannot hold a task back, so at that level the
-//! old task stops first.
+//! volumes is created after the old task has ended.
 
 use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::Reservations;

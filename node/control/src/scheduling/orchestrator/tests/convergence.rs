@@ -69,12 +69,10 @@ proptest! {
     #[cfg_attr(not(feature = "long"), ignore = "slow without optimisation")]
     fn with_stop_first_no_slot_runs_twice_unless_a_node_fails(
         steps in proptest::collection::vec(any_step(), 0..60),
-        prepares: bool,
     ) {
         let mut replicas = 3;
         let mut image = "a";
         let mut world = World::new(4, &spec(replicas, image, ""));
-        world.prepares = prepares;
         for step in steps {
             match step {
                 Step::Fail(_) => world.is_slow = true,

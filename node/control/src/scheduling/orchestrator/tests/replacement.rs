@@ -250,20 +250,15 @@ fn a_node_that_falls_silent_while_its_task_is_moved_is_treated_as_any_that_fails
 
 #[test]
 fn a_task_on_a_drained_node_waits_for_room_elsewhere() {
-    for (order, prepares, want) in [
-        ("stop-first", true, TaskState::Running),
-        ("start-first", true, TaskState::Running),
-        ("stop-first", false, TaskState::Shutdown),
-    ] {
+    for order in ["stop-first", "start-first"] {
         let mut world = World::new(1, &START_FIRST.replace("start-first", order));
-        world.prepares = prepares;
         world.settle();
         world.set_availability(1, Availability::Drain);
         world.settle();
         let slot = &world.slots[&SlotName::Replica(1)];
         assert_eq!(
             (slot.tasks[0].node, slot.tasks[1].desired),
-            (None, want),
+            (None, TaskState::Running),
             "{order}"
         );
         world.set_availability(1, Availability::Active);

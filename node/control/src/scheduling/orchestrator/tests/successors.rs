@@ -258,21 +258,3 @@ fn a_successor_that_is_not_needed_any_more_is_dropped() {
         "it runs at once when the other one is lost"
     );
 }
-
-#[test]
-fn at_an_older_level_the_running_task_stops_first() {
-    for (name, change) in PLANNED {
-        let mut world = on_node_1();
-        world.prepares = false;
-        change(&mut world, "b");
-        world.plan();
-        assert_eq!(world.current().len(), 0, "{name}");
-        world.settle_and_wait(3);
-        assert_eq!(running(&world).len(), 1, "{name}");
-        assert!(world.slots.values().all(|slot| {
-            slot.tasks
-                .iter()
-                .all(|task| task.desired != TaskState::Ready)
-        }));
-    }
-}

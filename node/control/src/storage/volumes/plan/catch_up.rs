@@ -4,9 +4,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use shoal_protocol::NodeId;
 use shoal_protocol::value::UnfitnessKind;
 use shoal_protocol::volume::Identity;
-use shoal_protocol::{Level, NodeId};
 
 use super::{Inventory, Plan, Replication, Step};
 use crate::membership::fitness;
@@ -19,9 +19,7 @@ pub(super) fn still_readable(store: &Store, me: NodeId) -> BTreeSet<String> {
         let fault = record
             .promoted_from
             .and_then(|former| fitness::fault(store, former));
-        if store.level() >= Level::RELEASES
-            && fault.is_some_and(|fault| fault.kind != UnfitnessKind::DiskFailed)
-        {
+        if fault.is_some_and(|fault| fault.kind != UnfitnessKind::DiskFailed) {
             names.insert(record.name.clone());
         }
     }

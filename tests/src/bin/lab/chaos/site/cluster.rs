@@ -101,7 +101,7 @@ impl Cluster {
 
                 let status = self.status()?;
                 ensure!(status.is_healthy(), "status warns: {:?}", status.warnings);
-                let lacking = status.services.unwrap_or_default();
+                let lacking = status.services;
                 ensure!(lacking.is_empty(), "services lack tasks: {lacking:?}");
                 let copy = status.standbys.first().context("no volume has a standby")?;
                 ensure!(

@@ -8,7 +8,6 @@ use shoal_protocol::write::handover::HoldStep;
 use shoal_protocol::write::stack::{Cleanup, RecordFate};
 use shoal_protocol::{ServiceId, WallTime};
 
-use super::super::rehearse;
 use super::super::tests::{apply_write, cluster};
 use super::*;
 
@@ -84,12 +83,6 @@ fn end(store: &mut Store, state: ReleaseState, cleanup: Cleanup) {
 /// Returns a cluster with the service `web`, and a running release 1 of its stack.
 fn running() -> Store {
     let mut store = cluster();
-    rehearse(
-        &mut store,
-        Key::LEVEL,
-        Some(&Value::Level(Level::STORED_RELEASES)),
-    )
-    .unwrap();
     let spec = json!({"Name": "web", "Labels": {LABEL_STACK: "s"}, "TaskTemplate": {"ContainerSpec": {"Image": "a"}}});
     let create = Write::CreateService {
         id: WEB,
@@ -161,32 +154,8 @@ fn the_phase_of_a_lock_decides_whether_a_release_continues() {
 }
 
 #[test]
-fn an_older_client_supersedes_a_release_with_its_first_change_of_the_stack() {
-    for (stack, want) in [
-        ("s", ReleaseState::Superseded),
-        ("other", ReleaseState::Running),
-    ] {
-        let mut store = running();
-        lock(&mut store, None);
-
-        let spec = json!({
-            "Name": "new",
-            "Labels": {"com.docker.stack.namespace": stack},
-            "TaskTemplate": {"ContainerSpec": {"Image": "a"}},
-        });
-        let write = Write::CreateService {
-            id: ServiceId(99),
-            spec: spec.to_string(),
-            credentials: None,
-        };
-        apply_write(&mut store, &write).unwrap();
-        assert_eq!(states(&store), [want], "{stack}");
-    }
-}
-
-#[test]
 fn the_holds_and_the_plan_of_a_release_end_with_it() {
-    for ending in ["fails", "is superseded", "meets an older client"] {
+    for ending in ["fails", "is superseded", "is removed"] {
         let mut store = running();
         let stop = stop_web(&store);
         write(&mut store, stop).unwrap();
@@ -205,7 +174,7 @@ fn the_holds_and_the_plan_of_a_release_end_with_it() {
                     [ReleaseState::Superseded, ReleaseState::Running]
                 );
             }
-            _ => drop(lock(&mut store, None)),
+            _ => drop(lock(&mut store, Some(PHASE_WRITING))),
         }
         assert_eq!(store.service(WEB).unwrap().hold, None, "{ending}");
         assert_eq!(store.release_plan("s").is_some(), ending == "is superseded");

@@ -2,7 +2,7 @@ use serde_json::json;
 use shoal_protocol::credentials::tls::{Certificate, Issuer, Site, TlsRecord};
 use shoal_protocol::object::Sealed;
 use shoal_protocol::write::{CredentialsChange, Write};
-use shoal_protocol::{Key, Level, NodeId, ServiceId, Stamp, Time, WallTime};
+use shoal_protocol::{Key, NodeId, ServiceId, Time, WallTime};
 
 use super::*;
 use crate::core::catalog::write_rules::tests::{apply_write, cluster};
@@ -11,18 +11,6 @@ use crate::network::http::acme::{Acme, Step};
 use crate::network::http::table::{HttpTable, authorize_key, http_table};
 use crate::network::http::{maintenance, status};
 use crate::status::findings::Findings;
-
-fn upgraded(mut store: Store) -> Store {
-    store
-        .put(
-            Key::LEVEL,
-            Stamp::default(),
-            NodeId(1),
-            Some(&Value::Level(Level::HTTP_ROUTES)),
-        )
-        .unwrap();
-    store
-}
 
 /// Creates or updates a service with labels such as `80=a.test 80.tls=off`, and with published ports.
 fn deploy(store: &mut Store, id: u128, labels: &str, ports: &[u16]) -> Result<u64, String> {
@@ -78,7 +66,7 @@ fn with_certificate() -> (Store, Write) {
         not_before: WallTime(0),
         not_after: WallTime(u64::MAX),
     };
-    let mut store = upgraded(cluster());
+    let mut store = cluster();
     deploy(&mut store, 1, "80=a.test 80.tls=internal", &[]).unwrap();
     let mut site = Site::new("a.test".to_owned(), Issuer::Internal(1));
     site.install(certificate(2));
@@ -93,7 +81,7 @@ fn with_certificate() -> (Store, Write) {
 
 #[test]
 fn a_route_and_its_ports_have_one_owner() {
-    let mut store = upgraded(cluster());
+    let mut store = cluster();
     for (id, labels, ports, expected) in [
         (1, "", &[443][..], "accepted"),
         (
@@ -134,13 +122,30 @@ fn a_route_and_its_ports_have_one_owner() {
 }
 
 #[test]
-fn labels_from_before_the_upgrade_break_neither_their_service_nor_a_published_port() {
+fn stored_labels_that_were_never_validated_break_neither_their_service_nor_a_published_port() {
     let mut store = cluster();
-    deploy(&mut store, 1, "enabled=yes", &[80]).unwrap();
     deploy(&mut store, 2, "80=a.test 80.tls=off", &[]).unwrap();
-    assert_eq!(table(&store, 1), HttpTable::default());
-    assert!(findings(&store).contains("publish it as a.test after"));
-    let mut store = upgraded(store);
+    deploy(&mut store, 1, "", &[8080]).unwrap();
+    let mut stored = store.service(ServiceId(1)).unwrap().clone();
+    let mut spec: serde_json::Value = serde_json::from_str(&stored.spec).unwrap();
+    spec["Labels"]["shoal.http.enabled"] = "yes".into();
+    spec["EndpointSpec"]["Ports"][0]["PublishedPort"] = 80.into();
+    stored.spec = spec.to_string();
+    let stamp = shoal_protocol::Stamp {
+        epoch: 1,
+        seq: 2,
+        ..Default::default()
+    };
+    store
+        .put(
+            Key::Service(ServiceId(1)),
+            stamp,
+            NodeId(1),
+            Some(&Value::Service(stored)),
+        )
+        .unwrap();
+    assert!(findings(&store).contains("service s1 has no routes"));
+
     deploy(&mut store, 1, "enabled=yes", &[80]).unwrap();
     assert!(table(&store, 1).ports.is_empty());
     assert!(findings(&store).contains("port 80: service s1 publishes it"));

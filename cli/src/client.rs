@@ -57,7 +57,7 @@ const REASON_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for the start of a response. Long, because writes wait while a lease moves to another holder.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for loading an image.
-const UPLOAD_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+const UPLOAD_TIMEOUT: Duration = Duration::from_mins(30);
 /// Upper bound on the size of a response that is buffered in memory.
 const RESPONSE_BYTES_MAX: usize = 256 << 20;
 /// Number of bytes of an image archive that are read at once.

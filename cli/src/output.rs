@@ -160,7 +160,7 @@ pub(crate) fn json_pretty(values: &[serde_json::Value]) -> Result<String, CliErr
 
 /// Shortens an identifier to [`SHORT_ID_CHARS`], without a `sha256:` prefix.
 pub(crate) fn short_id(id: &str) -> &str {
-    let id = id.strip_prefix("sha256:").unwrap_or(id);
+    let id = id.trim_prefix("sha256:");
     id.get(..SHORT_ID_CHARS).unwrap_or(id)
 }
 

@@ -5,7 +5,6 @@
 //! which is before the report of the stop that caused it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::convert::Infallible;
 use std::future;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -53,7 +52,7 @@ struct Timeouts {
 }
 
 const TIMEOUTS: Timeouts = Timeouts {
-    prepare: Duration::from_secs(5 * 60),
+    prepare: Duration::from_mins(5),
     start: Duration::from_secs(60),
     stop_extra: Duration::from_secs(30),
     remove: Duration::from_secs(60),
@@ -561,7 +560,7 @@ impl Shared {
     }
 
     /// Reports every change of a container's health status. Never returns.
-    async fn watch_health(&self, task: TaskId) -> Infallible {
+    async fn watch_health(&self, task: TaskId) -> ! {
         let mut last_status = None;
         let mut retries = 0;
 

@@ -152,7 +152,7 @@ mod tests {
     use super::*;
 
     const TASK: TaskId = TaskId(1);
-    const LONG: Duration = Duration::from_secs(3600);
+    const LONG: Duration = Duration::from_hours(1);
 
     #[tokio::test]
     async fn a_draining_task_refuses_new_connections_and_finishes_open_ones() {

@@ -144,6 +144,7 @@ fn decode_with_trailing<T: DeserializeOwned>(frame: &[u8]) -> Result<(T, usize),
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::collections::BTreeMap;
 
     use serde::Deserialize;
@@ -304,18 +305,15 @@ mod tests {
             decode::<u8>(&[VERSION, 1, 2]),
             Err(CodecError::UnknownFields { bytes: 1 })
         );
-        assert!(matches!(
-            decode::<u8>(&[VERSION]),
-            Err(CodecError::Malformed { .. })
-        ));
-        assert!(matches!(
+        assert_matches!(decode::<u8>(&[VERSION]), Err(CodecError::Malformed { .. }));
+        assert_matches!(
             decode::<u64>(&vec![VERSION; FRAME_BYTES_MAX + 1]),
             Err(CodecError::TooLarge { .. })
-        ));
+        );
         // A vector that claims 2^60 bytes is refused before anything is allocated.
-        assert!(matches!(
+        assert_matches!(
             decode::<Vec<u8>>(&[VERSION, 253, 0, 0, 0, 0, 0, 0, 0, 16]),
             Err(CodecError::Malformed { .. })
-        ));
+        );
     }
 }

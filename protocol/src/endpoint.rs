@@ -106,7 +106,7 @@ impl FromStr for TcpEndpoint {
     type Err = EndpointError;
 
     fn from_str(text: &str) -> Result<Self, EndpointError> {
-        let text = text.strip_suffix('/').unwrap_or(text);
+        let text = text.trim_suffix('/');
         let (host, port) = split_host_port(text).ok_or(EndpointError::HostOrPort)?;
 
         let port = port

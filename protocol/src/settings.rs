@@ -15,13 +15,13 @@ pub const TASK_HISTORY_DEFAULT: u64 = 5;
 pub const TASK_HISTORY_MAX: u64 = 20;
 
 /// Default validity of a node's certificate. Source: Docker, `--cert-expiry`.
-pub const CERTIFICATE_DEFAULT: Duration = Duration::from_secs(90 * 86_400);
+pub const CERTIFICATE_DEFAULT: Duration = Duration::from_hours(90 * 24);
 
 /// The shortest validity of a certificate. Source: SwarmKit, `MinNodeCertExpiration`.
-pub const CERTIFICATE_MIN: Duration = Duration::from_secs(3600);
+pub const CERTIFICATE_MIN: Duration = Duration::from_hours(1);
 
 /// The longest validity of a certificate: half that of a root certificate.
-pub const CERTIFICATE_MAX: Duration = Duration::from_secs(10 * 365 * 86_400);
+pub const CERTIFICATE_MAX: Duration = Duration::from_hours(3650 * 24);
 
 /// The default pool of a new cluster. Private networks of clouds begin at the other end of 10.0.0.0/8, and a machine
 /// has no route from which their other subnets could be detected and avoided.

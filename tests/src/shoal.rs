@@ -106,7 +106,7 @@ fn read_text(stream: &mut impl Read) -> String {
     let mut bytes = Vec::new();
     // After an error the bytes that were read so far are still useful.
     let _ = stream.read_to_end(&mut bytes);
-    String::from_utf8_lossy(&bytes).into_owned()
+    String::from_utf8_lossy_owned(bytes)
 }
 
 /// A client of one daemon.

@@ -145,7 +145,7 @@ impl FromStr for Remote {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let text = text.strip_prefix("ssh://").unwrap_or(text);
+        let text = text.trim_prefix("ssh://");
         if text.contains(char::is_whitespace) || text.contains("://") {
             return Err("expected [USER@]HOST[:PORT]");
         }

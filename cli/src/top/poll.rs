@@ -133,7 +133,7 @@ async fn read_log(client: &Client, task: &str) -> Result<String, CliError> {
     while let Some((_, payload)) = frames.next()? {
         text.extend(payload);
     }
-    Ok(String::from_utf8_lossy(&text).into_owned())
+    Ok(String::from_utf8_lossy_owned(text))
 }
 
 /// Sends events until the receiver is closed, starting with recent ones.

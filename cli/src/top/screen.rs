@@ -180,7 +180,7 @@ mod tests {
             .env("TERM", "xterm")
             .env("RUST_BACKTRACE", "0");
         let output = command.output().unwrap();
-        let text = String::from_utf8_lossy(&output.stdout).into_owned();
+        let text = String::from_utf8_lossy_owned(output.stdout);
         let place = |what: &str| {
             text.find(what)
                 .unwrap_or_else(|| panic!("no {what:?} in {text:?}"))

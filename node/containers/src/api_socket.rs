@@ -48,7 +48,7 @@ fn dead_mounts(socket: &Path, own: &str, theirs: &str) -> Vec<MountEntry> {
         return Vec::new();
     };
 
-    let below = socket.strip_prefix(&holder.point).unwrap_or(socket);
+    let below = socket.trim_prefix(&holder.point);
     let mut source = PathBuf::from(&holder.source).join(below).into_os_string();
     source.push(DELETED);
     mount_table::parse(theirs)

@@ -81,7 +81,7 @@ pub const HOST_DEFAULT: &str = "unix:///var/run/docker.sock";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Timeout for waiting, stopping and loading. These finish on their own, and their callers have their own timeouts.
-const LONG_REQUEST_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3600);
+const LONG_REQUEST_TIMEOUT: Duration = Duration::from_hours(7 * 24);
 
 /// Maximum number of containers that are inspected concurrently while listing.
 const INSPECT_CONCURRENCY: usize = 8;

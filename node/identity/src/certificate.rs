@@ -35,7 +35,7 @@ const SERIAL_NUMBER: [u64; 4] = [2, 5, 4, 5];
 
 const MANAGER_UNIT: &str = "swarm-manager";
 const WORKER_UNIT: &str = "swarm-worker";
-const DAY: Duration = Duration::from_secs(86_400);
+const DAY: Duration = Duration::from_hours(24);
 
 /// The reason why a certificate does not prove membership.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

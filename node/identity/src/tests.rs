@@ -1,5 +1,7 @@
 mod clock_skew;
 
+use std::assert_matches;
+
 use shoal_protocol::WallTime;
 use shoal_protocol::credentials::token::{Role, RoleGrant};
 use shoal_protocol::settings::{CERTIFICATE_DEFAULT, ClusterSettings};
@@ -24,14 +26,8 @@ fn a_node_key_round_trips_through_bytes() {
     let key = NodeKey::generate();
     let read = NodeKey::from_bytes(&key.to_bytes()).unwrap();
     assert_eq!(read.node_id(), key.node_id());
-    assert!(matches!(
-        NodeKey::from_bytes(&[1; 63]),
-        Err(IdentityError::NotAKey)
-    ));
-    assert!(matches!(
-        NodeKey::from_bytes(&[1; 64]),
-        Err(IdentityError::NotAKey)
-    ));
+    assert_matches!(NodeKey::from_bytes(&[1; 63]), Err(IdentityError::NotAKey));
+    assert_matches!(NodeKey::from_bytes(&[1; 64]), Err(IdentityError::NotAKey));
 }
 
 #[test]
@@ -87,15 +83,12 @@ fn mismatched_certificates_are_refused() {
     let verify = |certificate: &[u8]| root.verify(certificate, &public).unwrap_err();
     assert_eq!(verify(&worker), CertificateError::WrongNode);
     assert_eq!(verify(&other.certificate), CertificateError::WrongCluster);
-    assert!(matches!(verify(root.der()), CertificateError::Malformed(_)));
-    assert!(matches!(verify(b""), CertificateError::Malformed(_)));
-    assert!(matches!(
-        verify(&[0x30; 5000]),
-        CertificateError::Malformed(_)
-    ));
+    assert_matches!(verify(root.der()), CertificateError::Malformed(_));
+    assert_matches!(verify(b""), CertificateError::Malformed(_));
+    assert_matches!(verify(&[0x30; 5000]), CertificateError::Malformed(_));
     let mut trailing = membership.certificate.clone();
     trailing.push(0);
-    assert!(matches!(verify(&trailing), CertificateError::Malformed(_)));
+    assert_matches!(verify(&trailing), CertificateError::Malformed(_));
 }
 
 #[test]
@@ -162,10 +155,10 @@ fn sealed_secrets_open_with_their_key_only() {
     );
 
     let refused = |sealed: &[u8], key: &ManagerKey, cluster| {
-        assert!(matches!(
+        assert_matches!(
             ClusterSecrets::open(sealed, key, cluster),
             Err(IdentityError::Sealed)
-        ));
+        );
     };
     refused(
         &cluster.sealed,

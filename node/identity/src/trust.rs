@@ -123,6 +123,8 @@ impl Trust {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use shoal_protocol::credentials::token::{Role, RoleGrant};
     use shoal_protocol::settings::CERTIFICATE_DEFAULT;
     use shoal_protocol::value::ClusterObject;
@@ -272,7 +274,7 @@ mod tests {
             "a member is known without it"
         );
         let of_stranger = after.verify(&new(&stranger), &stranger.public_key(), ended);
-        assert!(matches!(of_stranger, Err(CertificateError::Expired(_))));
+        assert_matches!(of_stranger, Err(CertificateError::Expired(_)));
 
         // Existing links: a listed member's stays, another node's does not.
         let link = |key: &NodeKey, key_generation| Certificate {

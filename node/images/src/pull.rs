@@ -40,7 +40,7 @@ mod progress;
 mod remote_image;
 
 /// Timeout for pulling an image. When it expires, the task is rejected and retried on another node.
-pub const PULL_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+pub const PULL_TIMEOUT: Duration = Duration::from_mins(30);
 
 /// Upper bounds on concurrent pulls, in total and for one registry; further ones wait. Docker downloads three layers at
 /// a time.

@@ -513,7 +513,7 @@ impl Index {
         /// image.
         const PREFIX_DIGITS_MIN: usize = 12;
 
-        let digits = image.strip_prefix("sha256:").unwrap_or(image);
+        let digits = image.trim_prefix("sha256:");
         if digits.len() < PREFIX_DIGITS_MIN || !digits.bytes().all(|byte| byte.is_ascii_hexdigit())
         {
             return None;

@@ -244,5 +244,5 @@ async fn run_nft(mut command: Command, commands: &str) -> io::Result<String> {
         let stderr = String::from_utf8_lossy(&output.stderr);
         return Err(io::Error::other(format!("nft: {}", stderr.trim())));
     }
-    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    Ok(String::from_utf8_lossy_owned(output.stdout))
 }

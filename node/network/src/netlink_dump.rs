@@ -69,6 +69,7 @@ fn is_transient(error: &Error) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::cell::Cell;
 
     use futures::stream;
@@ -107,7 +108,7 @@ mod tests {
     async fn a_list_that_never_stops_changing_is_an_error() {
         let (entries, attempts) = run(|_| vec![Ok(1), Err(Error::IncompleteDump)]).await;
 
-        assert!(matches!(entries, Err(Error::IncompleteDump)));
+        assert_matches!(entries, Err(Error::IncompleteDump));
         assert_eq!(attempts, ATTEMPTS_MAX);
     }
 
@@ -115,7 +116,7 @@ mod tests {
     async fn a_refused_dump_is_not_repeated() {
         let (entries, attempts) = run(|_| vec![Err(refusal(libc::EPERM))]).await;
 
-        assert!(matches!(entries, Err(Error::NetlinkError(_))));
+        assert_matches!(entries, Err(Error::NetlinkError(_)));
         assert_eq!(attempts, 1);
     }
 }

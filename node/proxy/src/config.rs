@@ -118,7 +118,7 @@ impl Default for Limits {
             resets_per_second: 100,
             header_timeout: Duration::from_secs(10),
             keep_alive_timeout: Duration::from_secs(75),
-            idle_timeout: Duration::from_secs(3600),
+            idle_timeout: Duration::from_hours(1),
             connect_timeout: Duration::from_secs(5),
             queue_timeout: Duration::from_secs(30),
             response_timeout: Duration::from_secs(60),

@@ -1,6 +1,5 @@
 //! Handles one request: serves health checks, ACME challenges, redirects and errors itself, and forwards the rest.
 
-use std::convert::Infallible;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -61,8 +60,8 @@ struct Forwarding {
 
 impl Service<Request<Incoming>> for Handler {
     type Response = Response<ResponseBody>;
-    type Error = Infallible;
-    type Future = BoxFuture<'static, Result<Self::Response, Infallible>>;
+    type Error = !;
+    type Future = BoxFuture<'static, Result<Self::Response, !>>;
 
     fn call(&self, request: Request<Incoming>) -> Self::Future {
         let mut exchange = Box::new(Exchange::begin(self.session.clone(), request.version()));

@@ -139,7 +139,7 @@ fn scheme(route: &Route) -> Scheme {
 /// Returns the path of a URL as the backend sees it; `None` if the URL does not belong to the route.
 fn path_within(route: &Route, location: &str) -> Option<String> {
     let origin = format!("{}://{}", scheme(route).as_str(), host(route));
-    let path = location.strip_prefix(&origin).unwrap_or(location);
+    let path = location.trim_prefix(&origin);
     let rest = path.strip_prefix(&route.path)?.strip_prefix('/')?;
 
     // A location that starts with `//` names a host, not a path.

@@ -60,7 +60,7 @@ pub(crate) fn host(authority: &HeaderValue) -> Result<Cow<'_, str>, Error> {
         return Ok(format!("[{address}]").into());
     }
 
-    let name = host.strip_suffix('.').unwrap_or(host);
+    let name = host.trim_suffix('.');
     if name.len() > NAME_LENGTH_MAX || !name.as_bytes().split(|byte| *byte == b'.').all(is_word) {
         return Err(BAD_HOST);
     }

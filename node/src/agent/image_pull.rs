@@ -1,6 +1,5 @@
 //! Pulls a task's image. If the service has pinned its tag to an image ID, only that image is accepted.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -17,7 +16,7 @@ use tokio_util::io::StreamReader;
 use super::{PULL_POLL_INTERVAL, Shared, with_timeout};
 
 /// Timeout for downloading and storing a built image, as for a pull.
-const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+const DOWNLOAD_TIMEOUT: Duration = Duration::from_mins(30);
 
 /// The source of the images that were built by `shoal stack deploy` or loaded, and so are in no registry.
 #[async_trait]
@@ -190,7 +189,7 @@ impl Shared {
     }
 
     /// Reports progress in steps of 10%, because every report is replicated to all nodes. Never returns.
-    async fn report_pull_progress(&self, task: TaskId, progress: &PullProgress) -> Infallible {
+    async fn report_pull_progress(&self, task: TaskId, progress: &PullProgress) -> ! {
         let mut reported = None;
         loop {
             tokio::time::sleep(PULL_POLL_INTERVAL).await;

@@ -12,9 +12,9 @@ use zeroize::Zeroizing;
 
 use super::bundle::{Bundle, BundleError};
 
-const LIFETIME: Duration = Duration::from_secs(90 * 86_400);
+const LIFETIME: Duration = Duration::from_hours(90 * 24);
 /// How far a certificate is backdated, for clients whose clocks are behind.
-const BACKDATING: Duration = Duration::from_secs(86_400);
+const BACKDATING: Duration = Duration::from_hours(24);
 
 /// Creates a root certificate. Its validity period is fixed, so a wrong clock does not affect it.
 pub fn create_root() -> Result<Bundle, BundleError> {

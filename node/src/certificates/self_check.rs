@@ -104,7 +104,7 @@ async fn fetch(
         match limited.read_to_end(&mut response).await {
             // Many servers close TLS without `close_notify`.
             Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => Err(error),
-            _ => Ok(String::from_utf8_lossy(&response).into_owned()),
+            _ => Ok(String::from_utf8_lossy_owned(response)),
         }
     };
 

@@ -360,7 +360,7 @@ fn check(command: &Command, arguments: &[String]) -> Result<(), String> {
 fn first_line(error: &clap::Error) -> String {
     let text = error.to_string();
     let line = text.lines().next().unwrap_or_default();
-    line.strip_prefix("error: ").unwrap_or(line).to_owned()
+    line.trim_prefix("error: ").to_owned()
 }
 
 impl Loaded {

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use shoal_protocol::WallTime;
 
 /// How long the warning is shown after a failure.
-const WARNING_PERIOD: Duration = Duration::from_secs(7 * 86_400);
+const WARNING_PERIOD: Duration = Duration::from_hours(7 * 24);
 
 /// A failed write or sync of the store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

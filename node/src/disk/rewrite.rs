@@ -107,6 +107,7 @@ pub(super) fn erase(mut file: &File) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::fs;
     use std::os::unix::fs::PermissionsExt;
     use std::path::PathBuf;
@@ -296,7 +297,7 @@ mod tests {
                 ..key(SEALED)
             })
             .await;
-        assert!(matches!(refused, Err(DiskError::Io { .. })), "{refused:?}");
+        assert_matches!(refused, Err(DiskError::Io { .. }), "{refused:?}");
         fs::remove_dir(&in_the_way).unwrap();
         disk.write(Batch {
             cluster: Some(b"more".to_vec()),

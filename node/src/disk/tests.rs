@@ -3,6 +3,7 @@
 
 mod faulty_disk;
 
+use std::assert_matches;
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 
@@ -185,17 +186,11 @@ async fn a_batch_that_cannot_be_stored_is_refused_alone() {
     ]
     .map(|batch| disk.write(batch));
     let (first, refused, last) = tokio::join!(first, refused, last);
-    assert!(
-        matches!(refused, Err(DiskError::Unstorable { .. })),
-        "{refused:?}"
-    );
+    assert_matches!(refused, Err(DiskError::Unstorable { .. }), "{refused:?}");
     first.unwrap();
     last.unwrap();
     disk.close().await;
-    assert!(matches!(
-        disk.write(Batch::default()).await,
-        Err(DiskError::Closed)
-    ));
+    assert_matches!(disk.write(Batch::default()).await, Err(DiskError::Closed));
     assert_eq!(open(dir.path()).unwrap().1.records.len(), 2);
 }
 
@@ -204,7 +199,7 @@ async fn a_second_process_learns_that_the_directory_is_in_use() {
     let dir = tempfile::tempdir().unwrap();
     let (disk, _) = open(dir.path()).unwrap();
     let error = open(dir.path()).unwrap_err();
-    assert!(matches!(error, DiskError::Locked { .. }));
+    assert_matches!(error, DiskError::Locked { .. });
     assert!(error.to_string().contains("in use by another process"));
     disk.close().await;
     open(dir.path()).unwrap();
@@ -242,15 +237,13 @@ fn unusable_paths_are_named_in_the_error() {
     let file = dir.path().join("file");
     std::fs::write(&file, "").unwrap();
     let error = open(&file).unwrap_err();
-    assert!(
-        matches!(&error, DiskError::Io { path, .. } if *path == file),
+    assert_matches!(&error, DiskError::Io { path, .. } if *path == file,
         "{error:?}"
     );
     let store = dir.path().join(STORE_FILE);
     std::fs::create_dir(&store).unwrap();
     let error = open(dir.path()).unwrap_err();
-    assert!(
-        matches!(&error, DiskError::Io { path, .. } if *path == store),
+    assert_matches!(&error, DiskError::Io { path, .. } if *path == store,
         "{error:?}"
     );
 }
@@ -318,10 +311,7 @@ async fn a_damaged_store_is_refused_and_left_alone() {
     for (name, bytes) in cases {
         std::fs::write(&path, bytes).unwrap();
         let error = refused(dir.path());
-        assert!(
-            matches!(error, DiskError::Corrupt { .. }),
-            "{name}: {error:?}"
-        );
+        assert_matches!(error, DiskError::Corrupt { .. }, "{name}: {error:?}");
         assert!(
             error
                 .to_string()
@@ -404,7 +394,7 @@ async fn an_undecodable_row_is_corruption() {
     let OpenStore { database, .. } = store_in(dir.path());
     layout::set_row(&database, &record(1, 1, b"").key, b"\x01garbage");
     drop(database);
-    assert!(matches!(refused(dir.path()), DiskError::Corrupt { .. }));
+    assert_matches!(refused(dir.path()), DiskError::Corrupt { .. });
 }
 
 #[tokio::test]
@@ -539,10 +529,7 @@ async fn a_newer_layout_is_refused() {
     let OpenStore { database, .. } = store_in(dir.path());
     layout::set_version(&database, layout::VERSION + 1);
     drop(database);
-    assert!(matches!(
-        refused(dir.path()),
-        DiskError::Newer { version: 10, .. }
-    ));
+    assert_matches!(refused(dir.path()), DiskError::Newer { version: 10, .. });
 }
 
 /// Writes until the process is killed, and prints what was acknowledged.
@@ -723,12 +710,9 @@ fn a_full_disk_still_takes_leases_and_what_is_urgent() {
                 );
                 stored.unwrap();
                 urgent.unwrap();
-                assert!(
-                    matches!(refused, Err(DiskError::Full { .. })),
-                    "{refused:?}"
-                );
+                assert_matches!(refused, Err(DiskError::Full { .. }), "{refused:?}");
             }
-            assert!(matches!(disk.space_error(), Some(DiskError::Full { .. })));
+            assert_matches!(disk.space_error(), Some(DiskError::Full { .. }));
             std::fs::remove_file(dir.path().join("ballast")).unwrap();
             assert!(disk.space_error().is_none());
             disk.write(records).await.unwrap();

@@ -136,6 +136,7 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::net::SocketAddr;
     use std::time::Duration;
 
@@ -157,12 +158,12 @@ mod tests {
         }
         assert_eq!(frame(&vec![7; DATAGRAM_BYTES_MAX + 1]), None);
         near.write_all(&[0xff, 0xff, 1]).await.unwrap();
-        assert!(matches!(
+        assert_matches!(
             read(&mut far).await,
             Err(TunnelError::Malformed(CodecError::TooLarge {
                 bytes: 65_535
             }))
-        ));
+        );
         drop(near);
         far.read_to_end(&mut Vec::new()).await.unwrap();
         assert_eq!(read(&mut far).await.unwrap(), None);

@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
@@ -303,8 +304,9 @@ async fn a_tunnel_to_a_dead_task_is_refused() {
     let (mut near_end, far_end) = tokio::io::duplex(1024);
     tokio::spawn(async move { far.serve_tunnel(far_end, std::future::pending()).await });
     let result = tunnel::request(&mut near_end, TaskId(1), address.port(), None).await;
-    assert!(
-        matches!(result, Err(TunnelError::Refused(tunnel::Refusal::Refused))),
+    assert_matches!(
+        result,
+        Err(TunnelError::Refused(tunnel::Refusal::Refused)),
         "{result:?}"
     );
 }
@@ -838,10 +840,10 @@ async fn a_host_port_leads_to_the_local_task_alone() {
     let far = ingress.clone();
     tokio::spawn(async move { far.serve_tunnel(far_end, std::future::pending()).await });
     let result = tunnel::request(&mut near_end, TaskId::default(), task.address.port(), None).await;
-    assert!(matches!(
+    assert_matches!(
         result,
         Err(TunnelError::Refused(tunnel::Refusal::NoSuchTask))
-    ));
+    );
     ingress.apply(BTreeMap::new(), BTreeMap::new());
     wait_for("port closed", || async {
         TcpStream::connect((LOCALHOST, port)).await.is_err()

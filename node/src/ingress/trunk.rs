@@ -6,7 +6,6 @@
 //!
 //! [`state`] and [`window`] implement the flow control, and [`frame`] the wire format. This module does the I/O.
 
-use std::convert::Infallible;
 use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
@@ -136,7 +135,7 @@ async fn drive(
     }
 }
 
-async fn reclaim_idle(state: &Mutex<State>) -> Infallible {
+async fn reclaim_idle(state: &Mutex<State>) -> ! {
     loop {
         tokio::time::sleep(IDLE_AFTER).await;
         state.lock().reclaim_idle();

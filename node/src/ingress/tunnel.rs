@@ -203,6 +203,8 @@ async fn receive<S: AsyncRead + Unpin>(stream: &mut S) -> Result<Vec<u8>, Tunnel
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn nowhere(_request: Request) -> Result<(Target, Connection), Refusal> {
@@ -249,9 +251,9 @@ mod tests {
     #[tokio::test]
     async fn a_silent_stream_is_dropped() {
         let (_near, far) = tokio::io::duplex(64);
-        assert!(matches!(
+        assert_matches!(
             serve_tunnel(far, nowhere, std::future::pending()).await,
             Err(TunnelError::TimedOut)
-        ));
+        );
     }
 }

@@ -26,8 +26,8 @@ use crate::config::Config;
 const RESTART_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Timeouts for the writers to stop, and for the final cycles after that.
-const WRITERS_TIMEOUT: Duration = Duration::from_secs(5 * 60);
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2 * 60);
+const WRITERS_TIMEOUT: Duration = Duration::from_mins(5);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_mins(2);
 
 /// Starts the handover and the final cycles, which both need the event loop.
 pub(super) fn spawn(member: &Member, event_loop: LoopHandle, config: &Config) -> JoinHandle<()> {

@@ -4,7 +4,6 @@
 //! The task may end at any point, since the catalog has every step that has had an effect.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -37,7 +36,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Upper bound on the routes of one stack that are checked at once.
 const CHECKS_MAX: usize = 8;
 /// Timeout for nodes to pull the image of a service without tasks.
-const PULL_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+const PULL_TIMEOUT: Duration = Duration::from_mins(15);
 
 /// The shell of one release.
 struct Runner {
@@ -136,7 +135,7 @@ impl Runner {
         }
     }
 
-    async fn check_routes(&self) -> Infallible {
+    async fn check_routes(&self) -> ! {
         loop {
             let requests = self.requests.lock().clone();
             let round = stream::iter(requests)

@@ -18,10 +18,10 @@ use crate::agent::AgentHandle;
 const INTERVAL: Duration = Duration::from_secs(5);
 
 /// Time after which it checks that it still has an image.
-const RECHECK_AFTER: Duration = Duration::from_secs(5 * 60);
+const RECHECK_AFTER: Duration = Duration::from_mins(5);
 
 /// The longest backoff after a failed pull. Each attempt may count towards a registry's limit on pulls.
-const BACKOFF_MAX: Duration = Duration::from_secs(4 * 3600);
+const BACKOFF_MAX: Duration = Duration::from_hours(4);
 
 /// The last attempt to get an image.
 #[derive(Debug, Clone, Copy)]

@@ -25,7 +25,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The same for a request that uploads the hashes of a volume's blocks, a thousandth of its size, and for one that
 /// waits for a whole replication cycle.
-const UPLOAD_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+const UPLOAD_TIMEOUT: Duration = Duration::from_mins(15);
 
 /// Upper bound on the JSON of a volume's identity in bytes.
 const IDENTITY_BYTES_MAX: usize = 1024;

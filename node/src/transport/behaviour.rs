@@ -5,7 +5,6 @@
 //! therefore events that name their connection, and outbound ones are requested for a connection.
 
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::fmt;
 use std::future::{Ready, ready};
 use std::io;
@@ -244,8 +243,8 @@ impl UpgradeInfo for Protocols {
 
 impl InboundUpgrade<Stream> for Protocols {
     type Output = (Stream, StreamProtocol);
-    type Error = Infallible;
-    type Future = Ready<Result<Self::Output, Infallible>>;
+    type Error = !;
+    type Future = Ready<Result<Self::Output, !>>;
 
     fn upgrade_inbound(self, stream: Stream, protocol: StreamProtocol) -> Self::Future {
         ready(Ok((stream, protocol)))
@@ -254,8 +253,8 @@ impl InboundUpgrade<Stream> for Protocols {
 
 impl OutboundUpgrade<Stream> for Protocols {
     type Output = (Stream, StreamProtocol);
-    type Error = Infallible;
-    type Future = Ready<Result<Self::Output, Infallible>>;
+    type Error = !;
+    type Future = Ready<Result<Self::Output, !>>;
 
     fn upgrade_outbound(self, stream: Stream, protocol: StreamProtocol) -> Self::Future {
         ready(Ok((stream, protocol)))

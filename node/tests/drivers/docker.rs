@@ -491,7 +491,7 @@ impl Daemon {
             "docker {} was not refused",
             arguments.join(" ")
         );
-        Ok(String::from_utf8_lossy(&output.stderr).into_owned())
+        Ok(String::from_utf8_lossy_owned(output.stderr))
     }
 }
 
@@ -518,7 +518,7 @@ fn run_with_input(mut command: Command, input: &[u8]) -> anyhow::Result<String> 
         .write_all(input)?;
     let output = child.wait_with_output()?;
     ensure!(output.status.success(), "{command:?}: {}", output.status);
-    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    Ok(String::from_utf8_lossy_owned(output.stdout))
 }
 
 #[test]

@@ -162,7 +162,7 @@ impl Node {
         driver.close().await?;
         let id = self.identity.id.to_string();
         let links = Command::new("ip").args(["-o", "link"]).output()?.stdout;
-        let links = String::from_utf8_lossy(&links).into_owned();
+        let links = String::from_utf8_lossy_owned(links);
         let alone = !links.contains("shl-");
         ensure!(
             !links.contains(&id[..8]) && (!alone || !links.contains("shv")),

@@ -23,9 +23,9 @@ const GRACE_WITH_OTHERS: Duration = Duration::from_secs(45);
 /// The same for a task whose node or data is away, as during a reboot, or that is late to listen on its port.
 pub(crate) const GRACE_FOR_NODE: Duration = Duration::from_secs(120);
 /// Time within which another task has to get ready, beyond the periods that the service's own settings allow.
-const PROGRESS_MAX: Duration = Duration::from_secs(30 * 60);
+const PROGRESS_MAX: Duration = Duration::from_mins(30);
 /// The same for a job and for the pull of an image, whose duration shoal cannot know.
-const WORK_MAX: Duration = Duration::from_secs(12 * 60 * 60);
+const WORK_MAX: Duration = Duration::from_hours(12);
 
 /// What all waits of one release share.
 #[derive(Debug, Clone)]

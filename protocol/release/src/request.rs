@@ -11,7 +11,7 @@ use crate::slots::Services;
 use crate::write::{ServiceWrite, is_overtaken};
 
 /// Time for which one request is repeated.
-const REPEAT_MAX: Duration = Duration::from_secs(5 * 60);
+const REPEAT_MAX: Duration = Duration::from_mins(5);
 
 /// A request of the driver.
 #[derive(Debug, Clone)]

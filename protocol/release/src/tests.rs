@@ -1,5 +1,6 @@
 //! Runs releases against services whose states the tests set by hand.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -106,7 +107,7 @@ impl World {
 
         let mut plan = Plan {
             steps: steps.collect(),
-            outage_max: Some(Duration::from_secs(5 * 60)),
+            outage_max: Some(Duration::from_mins(5)),
             ..Plan::default()
         };
         plan.routes.worked.insert(SITE.to_owned());
@@ -231,7 +232,7 @@ impl World {
     fn fails_after(&mut self, seconds: u64) -> Cause {
         if seconds > 0 {
             let action = self.run(seconds - 1);
-            assert!(matches!(action, Action::Wait(_)), "{action:?}");
+            assert_matches!(action, Action::Wait(_), "{action:?}");
         }
         match self.run(5) {
             Action::Undo(causes, _) | Action::Finish(Outcome::Failed(causes)) => causes[0].clone(),

@@ -49,7 +49,7 @@ impl<'a> Unhealthy<'a> {
     /// Reads the error of a task, in which the exit code comes first.
     pub fn parse(error: &'a str) -> Option<Self> {
         let (_, rest) = error.split_once(Self::TEXT)?;
-        let output = rest.strip_prefix(": ").unwrap_or(rest);
+        let output = rest.trim_prefix(": ");
         Some(Self { output })
     }
 }

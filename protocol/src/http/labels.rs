@@ -248,8 +248,8 @@ pub fn parse_port(text: &str) -> Result<u16, RouteError> {
 pub fn parse_name(text: &str) -> Result<(String, String), RouteError> {
     let text = text.trim();
     let (host, path) = text.split_at(text.find('/').unwrap_or(text.len()));
-    let host = host.strip_suffix('.').unwrap_or(host).to_ascii_lowercase();
-    let path = path.strip_suffix('/').unwrap_or(path);
+    let host = host.trim_suffix('.').to_ascii_lowercase();
+    let path = path.trim_suffix('/');
 
     let remedy = if !host.is_ascii() {
         "write an international name in its xn-- form"
@@ -272,7 +272,7 @@ pub fn parse_name(text: &str) -> Result<(String, String), RouteError> {
 
 /// Returns true for a DNS name, which may begin with a wildcard.
 fn is_host_name(host: &str) -> bool {
-    let name = host.strip_prefix("*.").unwrap_or(host);
+    let name = host.trim_prefix("*.");
     host.len() <= HOST_BYTES_MAX && name.split('.').all(is_dns_label)
 }
 

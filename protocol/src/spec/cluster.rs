@@ -20,7 +20,7 @@ pub const NAME: &str = "default";
 pub const DATA_PATH_PORT: u32 = 4789;
 
 /// The values that [`ClusterSpec::alert_delay`] may have.
-const ALERT_DELAYS: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(86_400);
+const ALERT_DELAYS: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_hours(24);
 
 /// The settings of a cluster. In an update, absent fields and zeros keep the current value.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -48,8 +48,8 @@ pub const DNS_VALUE_VARIABLE: &str = "SHOAL_DNS_VALUE";
 const ON_TIMEOUT_DEFAULT: Duration = Duration::from_secs(300);
 
 /// Less than a day, so that a nightly run that hangs does not cause the next one to be skipped.
-const TIMEOUT_DEFAULT: Duration = Duration::from_secs(12 * 3600);
-const DEADLINE_DEFAULT: Duration = Duration::from_secs(6 * 3600);
+const TIMEOUT_DEFAULT: Duration = Duration::from_hours(12);
+const DEADLINE_DEFAULT: Duration = Duration::from_hours(6);
 
 /// Lower bound on the deadline, so that no run is missed when the lease holder changes.
 const DEADLINE_MIN: Duration = Duration::from_secs(10);

@@ -3,6 +3,7 @@
 
 use std::borrow::Cow;
 use std::io;
+use std::string::FromUtf16Error;
 
 /// Error for a file whose encoding is not supported.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -24,8 +25,8 @@ impl From<EncodingError> for io::Error {
 pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, EncodingError> {
     let text = match bytes {
         [0xef, 0xbb, 0xbf, rest @ ..] => utf8(rest),
-        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
+        [0xff, 0xfe, rest @ ..] => utf16(String::from_utf16le(rest)),
+        [0xfe, 0xff, rest @ ..] => utf16(String::from_utf16be(rest)),
         _ => utf8(bytes),
     }?;
 
@@ -56,17 +57,11 @@ fn utf8(bytes: &[u8]) -> Result<Cow<'_, str>, EncodingError> {
     }
 }
 
-fn utf16(bytes: &[u8], join: fn([u8; 2]) -> u16) -> Result<Cow<'_, str>, EncodingError> {
-    let (units, rest) = bytes.as_chunks::<2>();
-    let text =
-        char::decode_utf16(units.iter().map(|unit| join(*unit))).collect::<Result<String, _>>();
-    match text {
-        Ok(text) if rest.is_empty() => Ok(Cow::Owned(text)),
-        _ => Err(EncodingError {
-            line: 0,
-            cause: "the text is invalid UTF-16",
-        }),
-    }
+fn utf16(decoded: Result<String, FromUtf16Error>) -> Result<Cow<'static, str>, EncodingError> {
+    decoded.map(Cow::Owned).map_err(|_| EncodingError {
+        line: 0,
+        cause: "the text is invalid UTF-16",
+    })
 }
 
 #[cfg(test)]

@@ -56,7 +56,7 @@ impl Source {
     /// Returns true if the whole file is a test.
     fn is_test(&self) -> bool {
         let is_tests = |part: &str| part == "tests" || part == "tests.rs";
-        let outer = self.path.strip_prefix("tests").unwrap_or(&self.path);
+        let outer = self.path.trim_prefix("tests");
         outer
             .components()
             .any(|part| part.as_os_str().to_str().is_some_and(is_tests))

@@ -115,7 +115,7 @@ fn literal(text: &mut String, value: &str, indent: usize) {
     }
     text.push('\n');
 
-    for line in value.strip_suffix('\n').unwrap_or(value).split('\n') {
+    for line in value.trim_suffix('\n').split('\n') {
         if !line.is_empty() {
             text.extend(std::iter::repeat_n(' ', indent));
             text.push_str(line);
@@ -197,7 +197,7 @@ fn double_quoted(value: &str) -> String {
 
 /// Reports whether a value is a number such as `12:30`, which YAML 1.1 reads in base 60.
 fn is_sexagesimal(value: &str) -> bool {
-    let value = value.strip_prefix(['+', '-']).unwrap_or(value);
+    let value = value.trim_prefix(['+', '-']);
     let parts: Vec<&str> = value.split(':').collect();
     let [first, middle @ .., last] = &parts[..] else {
         return false;

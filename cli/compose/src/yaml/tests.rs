@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use super::*;
 
 fn read(text: &str) -> Result<Node, Fault> {
@@ -50,11 +52,7 @@ fn scalars_have_the_types_of_dockers_client() {
         "!!str 5",
     ] {
         let text = text.trim_start_matches("- ");
-        assert!(
-            matches!(value(text), Value::Text(_)),
-            "{text}: {:?}",
-            value(text)
-        );
+        assert_matches!(value(text), Value::Text(_), "{text}: {:?}", value(text));
     }
     for (number, want) in [
         (1.1, "1.1"),

@@ -17,7 +17,7 @@ use crate::top::state::{Next, State};
 
 /// The allowed intervals between two requests.
 const INTERVALS: std::ops::RangeInclusive<Duration> =
-    Duration::from_millis(200)..=Duration::from_secs(3600);
+    Duration::from_millis(200)..=Duration::from_hours(1);
 /// Maximum number of updates that wait to be drawn. While the queue is full, no further responses are read.
 const QUEUED_UPDATES_MAX: usize = 256;
 /// Time between two redraws if nothing but the time has changed.

@@ -3,7 +3,6 @@
 //! Any program on this machine can connect, and any site can make a browser do so. Therefore only the page's own paths
 //! are passed on, and only for the host name of this machine.
 
-use std::convert::Infallible;
 use std::net::Ipv4Addr;
 use std::process::Stdio;
 
@@ -85,10 +84,7 @@ pub(crate) async fn run(client: &Client, args: WebArgs) -> Result<(), CliError> 
         .map_err(|error| CliError::Failed(format!("failed to accept a connection: {error}")))
 }
 
-async fn respond(
-    client: &Client,
-    request: Request<Incoming>,
-) -> Result<Response<Body>, Infallible> {
+async fn respond(client: &Client, request: Request<Incoming>) -> Result<Response<Body>, !> {
     let host = request
         .headers()
         .get(HOST)

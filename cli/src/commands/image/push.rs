@@ -45,7 +45,7 @@ pub(crate) async fn run(client: &Client, args: PushArgs) -> Result<(), CliError>
     // Without the header, an engine reads credentials from the body. This is `{}` in base64.
     let auth = auth.as_deref().unwrap_or("e30=");
 
-    let name = image.strip_suffix(&format!(":{tag}")).unwrap_or(&image);
+    let name = image.trim_suffix(&format!(":{tag}"));
     let path = format!("/images/{name}/push?tag={}", escape(tag));
     let is_complete = follow(client, &path, Some(auth), args.quiet, |status| {
         status.contains(": digest: ")

@@ -336,6 +336,8 @@ fn read_limited(path: &Path) -> io::Result<Vec<u8>> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -390,10 +392,11 @@ mod tests {
             let sources = Vec::from_iter(files.split(' ').map(|file| Source::parse(file).unwrap()));
             let chosen = choose(&sources, &Facts::parse(&facts.replace(' ', "\n"))).await;
             match want {
-                Ok(path) => assert!(
-                    matches!(chosen, Ok(Choice::File(file)) if file.path == Path::new(path)),
-                    "{facts}"
-                ),
+                Ok(path) => {
+                    assert_matches!(chosen, Ok(Choice::File(file)) if file.path == Path::new(path),
+                        "{facts}"
+                    )
+                }
                 Err(reason) => assert!(chosen.unwrap_err().to_string().contains(reason), "{facts}"),
             }
         }

@@ -20,7 +20,7 @@ const STATUS_PREFIX: &str = "shoal-status ";
 /// Maximum size of a response. A longer one counts as a broken connection.
 const RESPONSE_BYTES_MAX: u64 = 1 << 20;
 /// Timeout for one step, such as an upload or an installation. `ssh` notices a dead connection sooner.
-const STEP_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+const STEP_TIMEOUT: Duration = Duration::from_mins(30);
 
 /// A running `remote.sh`. It exits when this is dropped.
 pub(super) struct Shell {

@@ -124,8 +124,8 @@ fn read_password_from_stdin() -> Result<String, CliError> {
         )));
     }
 
-    let line = text.strip_suffix('\n').unwrap_or(&text);
-    Ok(line.strip_suffix('\r').unwrap_or(line).to_owned())
+    let line = text.trim_suffix('\n');
+    Ok(line.trim_suffix('\r').to_owned())
 }
 
 fn stdin_error(error: io::Error) -> CliError {

@@ -3,7 +3,6 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::time::Duration;
 
 use futures::{StreamExt, stream};
@@ -126,7 +125,7 @@ impl<'a> Checker<'a> {
         self.checks.borrow().clone()
     }
 
-    pub(crate) async fn run(&self) -> Infallible {
+    pub(crate) async fn run(&self) -> ! {
         loop {
             let requests = self.requests.borrow().clone();
             let round =

@@ -179,6 +179,8 @@ fn build(args: CreateArgs) -> Result<ServiceSpec, CliError> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use clap::Parser;
     use serde_json::{Value, json};
 
@@ -300,8 +302,7 @@ mod tests {
                 .chain(["image"])
                 .collect();
             let error = build(Probe::try_parse_from(line).unwrap().args).unwrap_err();
-            assert!(
-                matches!(&error, CliError::Misused(text) if text == want),
+            assert_matches!(&error, CliError::Misused(text) if text == want,
                 "{error:?}"
             );
         }

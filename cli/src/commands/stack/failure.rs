@@ -232,7 +232,7 @@ async fn last_output(client: &Client, task: &Task) -> Option<String> {
     // The output of a terminal has no frames.
     output.extend_from_slice(rest);
 
-    (!output.is_empty()).then(|| String::from_utf8_lossy(&output).into_owned())
+    (!output.is_empty()).then(|| String::from_utf8_lossy_owned(output))
 }
 
 /// Returns a line for each version that has running or starting tasks.

@@ -43,7 +43,7 @@ const PHASE_LABEL: &str = table::LOCK_PHASE.name;
 /// Time between two renewals.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
 /// Upper bound on a wait for another command, or for what it has left running, unless the user sets a timeout.
-pub(super) const WAIT_MAX: Duration = Duration::from_secs(30 * 60);
+pub(super) const WAIT_MAX: Duration = Duration::from_mins(30);
 /// Lower bound on the wait for a lock. With a shorter timeout, no command would get past the lock of a dead client.
 const WAIT_MIN: Duration = EXPIRY.saturating_add(RENEWAL_INTERVAL);
 /// Timeout for releasing the lock. If it is not released, it expires.

@@ -16,7 +16,7 @@ use crate::error::CliError;
 use crate::output::warn;
 
 /// Time for which a mark counts. A later rollback is no reaction to that failure.
-const RECENT: Duration = Duration::from_secs(60 * 60);
+const RECENT: Duration = Duration::from_hours(1);
 /// Timeout for setting a mark. The cluster may be what has failed.
 const MARK_TIMEOUT: Duration = Duration::from_secs(10);
 

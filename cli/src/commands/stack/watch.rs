@@ -21,7 +21,7 @@ use crate::progress::observer::{Observer, Scope};
 use crate::progress::{OUTAGE_RETRY_DELAY, POLL_INTERVAL};
 
 /// Time for which the cluster may be out of reach before the client gives up watching.
-const OUTAGE_MAX: Duration = Duration::from_secs(5 * 60);
+const OUTAGE_MAX: Duration = Duration::from_mins(5);
 /// Timeout for one observation. A manager that has lost power does not close its connections.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// The same for the first one through another manager, which has to be found first.

@@ -10,7 +10,7 @@ use crate::error::CliError;
 use crate::output::print;
 
 /// Timeout for leaving. The daemon responds once its containers have stopped, for which it waits up to eight minutes.
-pub(crate) const LEAVE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+pub(crate) const LEAVE_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// Flags of `leave`.
 #[derive(Debug, clap::Args)]

@@ -133,7 +133,7 @@ async fn volumes_of(client: &Client, node: &str) -> Result<Vec<String>, CliError
 
 /// Requests a dry run of a volume's promotion, and prints the result.
 async fn plan(client: &Client, name: &str, args: &PromoteArgs) -> Result<Planned, CliError> {
-    let volume = name.strip_suffix(COPY_SUFFIX).unwrap_or(name).to_owned();
+    let volume = name.trim_suffix(COPY_SUFFIX).to_owned();
     let node = args.node.as_deref().unwrap_or_default();
     let request = json!({"DryRun": true, "Force": args.force, "Node": node});
     let promotion: Promotion = client.post(&path(&volume), &request).await?;

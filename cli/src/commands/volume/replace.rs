@@ -16,7 +16,7 @@ use crate::error::CliError;
 const REPORT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Timeout for the services of a volume to stop, and for its node to swap the files.
-const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(5 * 60);
+const EXCHANGE_TIMEOUT: Duration = Duration::from_mins(5);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 

@@ -69,7 +69,7 @@ pub(crate) fn find(
 }
 
 fn exact_position(containers: &[ContainerInfo], name_or_id: &str) -> Option<usize> {
-    let name = name_or_id.strip_prefix('/').unwrap_or(name_or_id);
+    let name = name_or_id.trim_prefix('/');
     containers
         .iter()
         .position(|container| container.id == name_or_id)

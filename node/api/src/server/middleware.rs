@@ -30,7 +30,7 @@ use crate::{Api, ApiError};
 /// Timeout until a response begins, the request's body included.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The same timeout for large uploads, and for requests that wait for containers to stop.
-const LONG_RESPONSE_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+const LONG_RESPONSE_TIMEOUT: Duration = Duration::from_mins(30);
 
 /// Upper bound on the bytes of a path in the log; a path that this would cut inside a character is logged whole.
 const PATH_BYTES_MAX: usize = 256;

@@ -47,7 +47,7 @@ pub struct StatusFacts {
 
 /// How long before its expiry a certificate causes a warning. For a short-lived one, a twelfth of its lifetime is used
 /// instead. By then it should have been renewed long ago.
-const CERTIFICATE_WARNING: Duration = Duration::from_secs(7 * 86_400);
+const CERTIFICATE_WARNING: Duration = Duration::from_hours(7 * 24);
 
 /// The state of a lease, as far as this node knows it.
 #[derive(Debug, Clone, Copy)]
@@ -587,7 +587,7 @@ mod tests {
             );
         }
         // Certificates with a life of one hour are renewed in its last third.
-        facts.certificate.lifetime = Duration::from_secs(3600);
+        facts.certificate.lifetime = Duration::from_hours(1);
         for (minutes, want) in [(10, false), (4, true)] {
             facts.now = WallTime(90 * DAY - minutes * 60_000_000_000);
             let warnings = facts.report().warnings;

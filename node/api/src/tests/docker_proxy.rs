@@ -570,10 +570,7 @@ async fn other_nodes_never_reach_the_engine() {
     assert_eq!(fake_engine.swarm.load(Ordering::SeqCst), 0);
 }
 
-async fn tower_call(
-    router: Router,
-    request: Request,
-) -> Result<Response, std::convert::Infallible> {
+async fn tower_call(router: Router, request: Request) -> Result<Response, !> {
     use hyper::service::Service;
     hyper_util::service::TowerToHyperService::new(router)
         .call(request)

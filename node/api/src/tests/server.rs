@@ -1,5 +1,6 @@
 //! Tests of per-caller limits, read-only sockets, peers' access to logs, and the audit log.
 
+use std::assert_matches;
 use std::pin::Pin;
 
 use axum::Router;
@@ -128,10 +129,10 @@ async fn a_peer_with_many_network_checks_does_not_starve_others() {
         FromPeer(IDLE, Role::Worker),
         "/shoal/networks/check"
     ));
-    assert!(matches!(
+    assert_matches!(
         futures::poll!(of_other),
         std::task::Poll::Ready((StatusCode::OK, _))
-    ));
+    );
 }
 
 #[tokio::test]

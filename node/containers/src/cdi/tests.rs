@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use super::*;
 
 const GPUS: &str = "---
@@ -73,8 +75,7 @@ fn a_bad_file_is_named_and_hides_no_other() {
             ("a/notes.txt", "["),
         ]);
         assert_eq!(registry.names().len(), 2);
-        assert!(
-            matches!(&registry.problems[..], [only] if only.contains(want)),
+        assert_matches!(&registry.problems[..], [only] if only.contains(want),
             "{:?}",
             registry.problems
         );

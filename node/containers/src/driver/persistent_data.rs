@@ -58,7 +58,7 @@ pub fn written(pid: u32, ephemeral: &[String]) -> Written {
         let target = point.to_string_lossy();
         match backing {
             Backing::Named => {
-                let inside = root.join(point.strip_prefix("/").unwrap_or(&point));
+                let inside = root.join(point.trim_prefix("/"));
                 keeps_data |= fs::symlink_metadata(inside).is_ok_and(|status| status.is_dir());
             }
             Backing::Image(name) => add_unnamed(&mut unnamed, &target, &name),

@@ -17,8 +17,6 @@ use rtnetlink::packet_route::address::AddressAttribute;
 use rtnetlink::packet_route::link::{InfoData, InfoVeth, LinkAttribute, LinkMessage};
 use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute};
 use rtnetlink::{Handle, LinkBridge, LinkBridgePort, LinkUnspec, LinkVeth};
-use rustix::fs::{FlockOperation, flock};
-use rustix::io::Errno;
 use sha2::{Digest, Sha256};
 use shoal_fs::{read_json, write_json};
 use shoal_network::interfaces::disable_ipv6;
@@ -399,8 +397,8 @@ async fn lock_pool() -> io::Result<File> {
 
     let deadline = Instant::now() + POOL_LOCK_TIMEOUT;
     loop {
-        match flock(&file, FlockOperation::NonBlockingLockExclusive) {
-            Err(Errno::WOULDBLOCK) if Instant::now() < deadline => {
+        match file.try_lock() {
+            Err(std::fs::TryLockError::WouldBlock) if Instant::now() < deadline => {
                 sleep(Duration::from_millis(10)).await
             }
             Err(error) => return Err(error.into()),

@@ -164,7 +164,7 @@ pub fn parse_signal(text: &str) -> Option<i32> {
     const RTMAX: i32 = 64;
 
     let name = text.trim().to_ascii_uppercase();
-    let name = name.strip_prefix("SIG").unwrap_or(&name);
+    let name = name.trim_prefix("SIG");
     let number = if let Ok(number) = name.parse::<i32>() {
         number
     } else if let Some(offset) = name.strip_prefix("RTMIN") {

@@ -168,6 +168,8 @@ fn set_aside(
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -178,14 +180,12 @@ mod tests {
 
         // Unlike missing permissions, this stops root too.
         fs::write(&directory, "").unwrap();
-        assert!(
-            matches!(&damage_warnings(data_dir.path())[..], [warning] if warning.starts_with("failed to list"))
+        assert_matches!(&damage_warnings(data_dir.path())[..], [warning] if warning.starts_with("failed to list")
         );
 
         fs::remove_file(&directory).unwrap();
         fs::create_dir_all(directory.join("task")).unwrap();
-        assert!(
-            matches!(&damage_warnings(data_dir.path())[..], [warning] if warning.contains("damaged/task/upper"))
+        assert_matches!(&damage_warnings(data_dir.path())[..], [warning] if warning.contains("damaged/task/upper")
         );
     }
 }

@@ -25,7 +25,7 @@ use libcontainer::container::builder::ContainerBuilder;
 use libcontainer::error::LibcontainerError;
 use libcontainer::oci_spec::runtime::Spec;
 use libcontainer::syscall::syscall::SyscallType;
-use rustix::fs::{FlockOperation, Mode, flock};
+use rustix::fs::Mode;
 use rustix::process::{
     DumpableBehavior, Pid, PidfdFlags, WaitOptions, pidfd_open, set_dumpable_behavior, setsid,
     umask, waitpid,
@@ -205,13 +205,13 @@ fn lock(
 
     let deadline = Instant::now() + LOCK_TIMEOUT;
     loop {
-        let locked = flock(&file, FlockOperation::NonBlockingLockExclusive);
+        let locked = file.try_lock();
         if is_started().map_err(failed(what))? {
             return Err(SuperviseError::AlreadyStarted);
         }
         match locked {
             Ok(()) => return Ok(file),
-            Err(rustix::io::Errno::WOULDBLOCK) if Instant::now() < deadline => {
+            Err(fs::TryLockError::WouldBlock) if Instant::now() < deadline => {
                 thread::sleep(Duration::from_millis(5))
             }
             Err(error) => return Err(failed(what)(error)),

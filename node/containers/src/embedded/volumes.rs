@@ -8,7 +8,6 @@ use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 use shoal_control::task::ContainerPlan;
 use shoal_fs::{is_corrupt, read_json, write_json_durably};
@@ -87,7 +86,7 @@ impl VolumeDir {
             .truncate(false)
             .write(true)
             .open(self.0.join("lock"))?;
-        flock(&lock, FlockOperation::LockExclusive)?;
+        lock.lock()?;
 
         match self.record() {
             Ok(Some(record)) => return Ok((record, lock)),

@@ -115,7 +115,7 @@ impl Process {
         length: Duration,
         write: &mut impl FnMut(LogStream, String),
     ) -> Option<i32> {
-        let end = tokio::time::sleep(length.min(Duration::from_secs(365 * 86_400)));
+        let end = tokio::time::sleep(length.min(Duration::from_hours(365 * 24)));
         tokio::pin!(end);
 
         loop {

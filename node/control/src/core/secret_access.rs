@@ -145,6 +145,8 @@ fn find_wanted_task(
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use shoal_protocol::object::{Object, ObjectHead};
     use shoal_protocol::record::SlotName;
     use shoal_protocol::value::{Slot, Value};
@@ -343,8 +345,9 @@ mod tests {
             hold: None,
         };
         let ask = |store: &Store, node, task| credentials_for(store, NodeId(node), TaskId(task));
-        assert!(
-            matches!(ask(&store, 1, 10), Err(AccessError::NotYet(_))),
+        assert_matches!(
+            ask(&store, 1, 10),
+            Err(AccessError::NotYet(_)),
             "its service has not arrived"
         );
         put(
@@ -365,8 +368,9 @@ mod tests {
             ("one that is to end", 1, 11),
             ("none", 1, 99),
         ] {
-            assert!(
-                matches!(ask(&store, node, task), Err(AccessError::NotYet(_))),
+            assert_matches!(
+                ask(&store, node, task),
+                Err(AccessError::NotYet(_)),
                 "{name}"
             );
         }

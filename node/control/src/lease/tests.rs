@@ -5,6 +5,7 @@ mod model;
 mod quorum;
 mod simulation;
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 
 use shoal_protocol::peer::lease::Grant;
@@ -231,11 +232,9 @@ fn the_next_voters_leave_a_lease_to_the_node_that_may_still_hold_it() {
             Vote::Granted { .. }
         );
         assert_eq!(!granted, want_others_wait, "{name}");
-        assert!(
-            matches!(
-                adopted().vote(start(3, 1), 6, Time(4000)),
-                Vote::Granted { .. }
-            ),
+        assert_matches!(
+            adopted().vote(start(3, 1), 6, Time(4000)),
+            Vote::Granted { .. },
             "{name}"
         );
     }

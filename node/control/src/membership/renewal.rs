@@ -18,7 +18,7 @@ use crate::limits::backoff;
 
 /// Maximum time before expiry at which a certificate is renewed. One with a short lifetime is renewed in the last third
 /// of it.
-pub const RENEW_BEFORE: Duration = Duration::from_secs(30 * 86_400);
+pub const RENEW_BEFORE: Duration = Duration::from_hours(30 * 24);
 
 /// Time between two checks of the wall clock, which may be set at any time.
 const CHECK_EVERY: Duration = Duration::from_secs(600);
@@ -27,7 +27,7 @@ const CHECK_EVERY: Duration = Duration::from_secs(600);
 const BACKOFF_MIN: Duration = Duration::from_secs(60);
 
 /// Upper bound on the backoff, to which up to a quarter of jitter is added.
-const BACKOFF_MAX: Duration = Duration::from_secs(3600);
+const BACKOFF_MAX: Duration = Duration::from_hours(1);
 
 /// Backoff after the first failure to replace an outdated certificate; it doubles up to [`BACKOFF_MIN`].
 const OUTDATED_BACKOFF_MIN: Duration = Duration::from_secs(1);
@@ -36,7 +36,7 @@ const OUTDATED_BACKOFF_MIN: Duration = Duration::from_secs(1);
 const NO_MANAGER_RETRY: Duration = Duration::from_secs(10);
 
 /// Tolerated difference between the clocks of the node that issued a certificate and of the node that has it.
-const SKEW: Duration = Duration::from_secs(3600);
+const SKEW: Duration = Duration::from_hours(1);
 
 /// Smallest jump of the wall clock that counts as a step.
 const CLOCK_STEP: Duration = Duration::from_secs(60);

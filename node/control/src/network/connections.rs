@@ -190,6 +190,8 @@ impl<T> ConnectionTable<T> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use proptest::prelude::*;
 
     use super::*;
@@ -209,10 +211,10 @@ mod tests {
     fn table(open: impl IntoIterator<Item = (u16, u8, u64)>) -> ConnectionTable<Used> {
         let mut table = ConnectionTable::new(MAX);
         for (port, number, used) in open {
-            assert!(matches!(
+            assert_matches!(
                 table.add((port, client(number)), Time(used), |used| *used, LATER),
                 Ok((_, None))
-            ));
+            );
         }
         assert_eq!(table.len(), MAX, "it is full");
         table

@@ -33,7 +33,7 @@ mod groups;
 mod needs;
 
 /// A duration after which every limited wait for a lost node has timed out.
-const LONG_AFTER: Duration = Duration::from_secs(100 * 365 * 86_400);
+const LONG_AFTER: Duration = Duration::from_hours(36500 * 24);
 
 /// The remedy for a service that stays down because the quorum is lost.
 const MORE_MANAGERS: &str = "run 'shoal node promote' to get at least three managers";

@@ -28,7 +28,7 @@ pub(crate) use report::{check, status};
 const SCAN_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Time after which a rebalancing fails if a new task does not run, or a node stays suspect. It allows for a slow pull.
-const STEP_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+const STEP_TIMEOUT: Duration = Duration::from_mins(15);
 
 /// What the holder of the catalog lease has observed. A new holder starts without it, which only makes it wait longer.
 #[derive(Debug, Default)]

@@ -20,9 +20,9 @@ use crate::state::store::Store;
 use crate::status::findings::{EVENT, Problem};
 
 /// Time for which a failed release is shown and reported.
-const FAILURE_SHOWN: Duration = Duration::from_secs(24 * 60 * 60);
+const FAILURE_SHOWN: Duration = Duration::from_hours(24);
 /// Time for which the record of a removed stack is kept, so that those who watch its last release learn the result.
-const REMOVED_KEPT: Duration = Duration::from_secs(10 * 60);
+const REMOVED_KEPT: Duration = Duration::from_mins(10);
 
 /// The config with which a client locks a stack.
 #[derive(Debug)]

@@ -21,10 +21,10 @@ mod outcome;
 
 /// Upper bound on a backward jump of the clock that a schedule waits out. After a larger one it continues from the new
 /// time.
-const REWIND_WAIT_MAX: Duration = Duration::from_secs(3600);
+const REWIND_WAIT_MAX: Duration = Duration::from_hours(1);
 
 /// Time for which `status` reports a larger jump.
-const REWIND_REPORTED_FOR: Duration = Duration::from_secs(7 * 86_400);
+const REWIND_REPORTED_FOR: Duration = Duration::from_hours(7 * 24);
 
 /// Returns the runs of a job after its next step; `None` if no step is due. `now` is `None` while the voters' clocks
 /// disagree. A new run gets `index`.

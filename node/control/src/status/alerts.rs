@@ -31,7 +31,7 @@ const INTERVAL_MIN: Duration = Duration::from_millis(500);
 const INTERVAL_MAX: Duration = Duration::from_secs(5);
 
 /// Upper bound on the time between two attempts to deliver a message.
-const RETRY_MAX: Duration = Duration::from_secs(5 * 60);
+const RETRY_MAX: Duration = Duration::from_mins(5);
 
 /// Time between two heartbeats, unless the delay is shorter.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(60);

@@ -25,7 +25,7 @@ pub mod peers;
 pub mod spares;
 
 /// How long a built image waits for the deployment that has sent it.
-const DEPLOYMENT_MAX: Duration = Duration::from_secs(6 * 3600);
+const DEPLOYMENT_MAX: Duration = Duration::from_hours(6);
 
 /// The policy for image garbage collection.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -283,7 +283,7 @@ pub fn next_to_remove(
 mod tests {
     use super::*;
 
-    const HOUR: Duration = Duration::from_secs(3600);
+    const HOUR: Duration = Duration::from_hours(1);
     const RULES: GcPolicy = GcPolicy {
         retention: Some(HOUR),
         free_percent: 10,

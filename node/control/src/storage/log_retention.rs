@@ -13,7 +13,7 @@ const SERVICE_LOGS_MAX: usize = 500;
 /// What a log costs besides its bytes: a directory and the last blocks of two files.
 const OVERHEAD_BYTES: u64 = 12 << 10;
 /// Tasks of a slot form a series as long as each exits within this time of the previous one.
-const SERIES_GAP: Duration = Duration::from_secs(10 * 60);
+const SERIES_GAP: Duration = Duration::from_mins(10);
 /// Number of tasks at the start of a series that are not repetitions. A deployment or two may precede the first crash.
 const SERIES_HEAD: u32 = 5;
 /// Number of logs of the largest size that fill the archive.

@@ -11,7 +11,7 @@ use shoal_protocol::value::Startup;
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// Time after which the ports of a container are no longer scanned.
-const OBSERVED_FOR: Duration = Duration::from_secs(10 * 60);
+const OBSERVED_FOR: Duration = Duration::from_mins(10);
 
 /// Upper bound on the ports in a report. The lowest are kept.
 const PORTS_MAX: usize = 64;

@@ -399,7 +399,7 @@ impl Unpacker {
             return Ok(());
         };
 
-        let display_path = String::from_utf8_lossy(&path.join(&b'/')).into_owned();
+        let display_path = String::from_utf8_lossy_owned(path.join(&b'/'));
         let failed = |error: Errno| ImageError::entry(&display_path, error);
         let parent = self.parent(&parents.join(&b'/'))?;
 

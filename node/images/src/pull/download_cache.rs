@@ -22,7 +22,7 @@ use crate::registry::{Descriptor, DownloadState, Repository};
 use crate::store::ImageStore;
 
 /// Time after which an unused entry is evicted.
-const TTL: Duration = Duration::from_secs(60 * 60);
+const TTL: Duration = Duration::from_hours(1);
 /// Upper bound on the layers that are kept for later pulls; the least recently used are evicted first.
 const LAYERS_MAX: usize = 256;
 /// Upper bound on their size in bytes.

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use crate::error::ImageError;
 
 /// Time for which an image is remembered.
-const TTL: Duration = Duration::from_secs(10 * 60);
+const TTL: Duration = Duration::from_mins(10);
 /// Upper bound on remembered images; beyond it, all are forgotten.
 const IMAGES_MAX: usize = 256;
 

@@ -372,7 +372,7 @@ async fn pulls_of_images_that_share_a_layer_receive_it_once() {
 #[tokio::test]
 #[ignore = "needs root"]
 async fn a_stalled_registry_does_not_block_others() {
-    let day = std::time::Duration::from_secs(86_400);
+    let day = std::time::Duration::from_hours(24);
     let paths: Vec<String> = (0..=PULL_LIMITS.total)
         .map(|tag| format!("/v2/a/b/manifests/{tag}"))
         .collect();

@@ -46,6 +46,8 @@ impl Registries {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::super::testing::{FakeRegistry, Reply, fast_retries, ok};
     use super::*;
 
@@ -107,10 +109,7 @@ mod tests {
             );
         }
         let nowhere = fast_retries().log_in(&login("a b", "u")).await;
-        assert!(
-            matches!(nowhere, Err(RegistryError::Name(_))),
-            "{nowhere:?}"
-        );
+        assert_matches!(nowhere, Err(RegistryError::Name(_)), "{nowhere:?}");
     }
 
     #[tokio::test]

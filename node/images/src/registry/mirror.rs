@@ -58,7 +58,7 @@ impl FromStr for Mirror {
         let path = uri.path().trim_end_matches('/');
         Ok(Self {
             host: authority.as_str().to_ascii_lowercase(),
-            path: path.strip_suffix("/v2").unwrap_or(path).to_owned(),
+            path: path.trim_suffix("/v2").to_owned(),
             is_plain: scheme == "http",
         })
     }

@@ -35,7 +35,7 @@ pub(super) const DOCUMENT: RetryPolicy = RetryPolicy {
 /// For layers. Their registry responded a moment ago, and may have to fetch them from another one before it sends the
 /// first byte.
 pub(super) const LAYER: RetryPolicy = RetryPolicy {
-    response_timeout: Duration::from_secs(10 * 60),
+    response_timeout: Duration::from_mins(10),
     retries_max: 5,
     initial_backoff: Duration::from_millis(500),
     retry_after_max: Duration::from_secs(60),

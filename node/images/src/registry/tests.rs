@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use tokio::net::TcpListener;
 
 use super::testing::{FakeRegistry, Reply, digest, fast_retries, ok};
@@ -77,7 +79,7 @@ async fn a_manifest_is_fetched_again_only_after_its_tag_has_moved() {
         assert_eq!(resolved.platforms[0].architecture, want);
     }
     let refused = registries.resolve(&fake.image(), None).await;
-    assert!(matches!(refused, Err(RegistryError::Denied(_))));
+    assert_matches!(refused, Err(RegistryError::Denied(_)));
 
     let requests = fake.requests.lock();
     let methods = Vec::from_iter(requests.iter().filter_map(|it| it.split(' ').next()));
@@ -391,10 +393,10 @@ async fn a_token_is_fetched_where_the_registry_says() {
         ("/token", ok(br#"{"token":"t1"}"#)),
     ])
     .await;
-    assert!(matches!(
+    assert_matches!(
         fake.resolve(Some(&user())).await,
         Err(RegistryError::Denied(_))
-    ));
+    );
     assert_eq!(fake.authorizations(), ["Basic dTpw", "Bearer t1"]);
     let requests = fake.requests.lock()[1].clone();
     assert!(
@@ -485,7 +487,7 @@ async fn a_challenge_after_a_redirect_gets_no_credentials() {
     );
     let fake = FakeRegistry::start([(MANIFEST_PATH, to)]).await;
     let error = fake.resolve(Some(&user())).await.unwrap_err();
-    assert!(matches!(error, RegistryError::Denied(_)), "{error}");
+    assert_matches!(error, RegistryError::Denied(_), "{error}");
     // It gets the token that anybody gets, for a registry that has moved.
     assert_eq!(
         (elsewhere.authorizations(), thief.authorizations()),
@@ -543,10 +545,10 @@ async fn credentials_are_not_sent_to_another_registry() {
     let fake = FakeRegistry::start([(MANIFEST_PATH, challenge)]).await;
     let mut theirs = user();
     "registry.example".clone_into(&mut theirs.serveraddress);
-    assert!(matches!(
+    assert_matches!(
         fake.resolve(Some(&theirs)).await,
         Err(RegistryError::Denied(_))
-    ));
+    );
     assert!(
         fake.authorizations().is_empty(),
         "{:?}",
@@ -571,13 +573,11 @@ async fn a_registry_that_does_not_answer_is_named() {
         "{error}"
     );
     for name in ["", "A b", "a@sha256:1"] {
-        assert!(
-            matches!(
-                Registries::new(Default::default())
-                    .resolve(name, None)
-                    .await,
-                Err(RegistryError::Name(_))
-            ),
+        assert_matches!(
+            Registries::new(Default::default())
+                .resolve(name, None)
+                .await,
+            Err(RegistryError::Name(_)),
             "{name}"
         );
     }

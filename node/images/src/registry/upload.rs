@@ -18,7 +18,7 @@ use super::{Descriptor, RegistryError, Repository};
 use crate::archive::stream::TarStream;
 
 /// Timeout for uploading one blob.
-const UPLOAD_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+const UPLOAD_TIMEOUT: Duration = Duration::from_mins(30);
 
 impl Repository<'_> {
     /// Makes the repository request push access.

@@ -1,5 +1,7 @@
 //! Needs root, as unpacking layers does.
 
+use std::assert_matches;
+
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use std::io::Write;
@@ -250,10 +252,7 @@ fn an_image_with_a_wrong_digest_is_refused_and_leaves_nothing() {
     ] {
         let fixture = Fixture::new();
         let result = fixture.load(&archive);
-        assert!(
-            matches!(result, Err(ImageError::Invalid(_))),
-            "{name}: {result:?}"
-        );
+        assert_matches!(result, Err(ImageError::Invalid(_)), "{name}: {result:?}");
         assert_eq!(
             (
                 fixture.store.list(),
@@ -298,10 +297,10 @@ fn shared_layers_are_removed_with_their_last_image() {
 
     fixture.remove("shoal-test/b:1").unwrap();
     assert_eq!(fixture.names("layers").len(), 2);
-    assert!(matches!(
+    assert_matches!(
         fixture.remove("shoal-test/b:1"),
         Err(ImageError::Missing(_))
-    ));
+    );
     let id = fixture.store.find("shoal-test/a:1").unwrap().id;
     let removed = fixture.remove(&id[7..20]).unwrap();
     assert_eq!(
@@ -332,8 +331,9 @@ fn containers_keep_their_image_while_they_run_and_their_layers_always() {
     };
     for (is_running, force) in [(true, false), (true, true), (false, false)] {
         let refused = fixture.remove_unless_used("shoal-test/a:1", &uses(is_running), force);
-        assert!(
-            matches!(refused, Err(ImageError::InUse(_))),
+        assert_matches!(
+            refused,
+            Err(ImageError::InUse(_)),
             "{is_running} {force}: {refused:?}"
         );
         assert_eq!(

@@ -1,5 +1,6 @@
 //! Certificates, and the names that a connection may ask for.
 
+use std::assert_matches;
 use std::io;
 use std::sync::Arc;
 
@@ -60,11 +61,9 @@ async fn an_unknown_name_gets_no_certificate() {
             .await
             .err()
             .unwrap();
-        assert!(
-            matches!(
-                shoal_tls::find_error(&error),
-                Some(rustls::Error::AlertReceived(_))
-            ),
+        assert_matches!(
+            shoal_tls::find_error(&error),
+            Some(rustls::Error::AlertReceived(_)),
             "{name}: {error}"
         );
     }

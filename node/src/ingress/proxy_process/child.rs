@@ -2,7 +2,6 @@
 //! daemon.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::pin::pin;
@@ -133,7 +132,7 @@ impl Child {
         }
     }
 
-    async fn follow_orders(&mut self, mut socket: ReadHalf<'_>) -> io::Result<Infallible> {
+    async fn follow_orders(&mut self, mut socket: ReadHalf<'_>) -> io::Result<!> {
         loop {
             let mut next = pin!(read_order(&mut socket));
             let (order, attached) = tokio::select! {

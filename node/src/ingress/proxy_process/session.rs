@@ -1,7 +1,6 @@
 //! The daemon's side of the conversation with one proxy process. A message that no correct child sends ends it.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::io;
 use std::pin::pin;
 use std::sync::Arc;
@@ -56,7 +55,7 @@ async fn read_reports(
     shared: &Arc<Shared>,
     link: &Arc<Link>,
     mut reader: impl AsyncRead + Unpin,
-) -> io::Result<Infallible> {
+) -> io::Result<!> {
     let Report::Ready(missing) = read_report(&mut reader).await? else {
         return Err(violation("it did not begin by reporting its confinement"));
     };
@@ -84,7 +83,7 @@ async fn read_reports(
 }
 
 /// Sends the desired state, and then each change of it.
-async fn follow_desired(shared: &Shared, link: &Link) -> io::Result<Infallible> {
+async fn follow_desired(shared: &Shared, link: &Link) -> io::Result<!> {
     let mut changes = shared.proxy.desired.subscribe();
     let mut sent = Desired::default();
     loop {
@@ -147,7 +146,7 @@ fn differences<'a, K: Ord + Clone, V>(
 }
 
 /// Fails once the child stops responding. Distances change all the time, so they are sent at the same pace.
-async fn ping(shared: &Shared, link: &Link) -> io::Result<Infallible> {
+async fn ping(shared: &Shared, link: &Link) -> io::Result<!> {
     let mut sent: BTreeMap<NodeId, Duration> = BTreeMap::new();
     loop {
         let distances = shared.distances.read().clone();

@@ -1,5 +1,6 @@
 //! The daemon's side against a child that misbehaves.
 
+use std::assert_matches;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::time::Duration;
@@ -226,11 +227,9 @@ async fn misbehave(kinds: Vec<(u8, u64)>, damage: Vec<(prop::sample::Index, u8)>
     let _ = fixture.child.write_all(&bytes).await;
     let _ = fixture.child.shutdown().await;
     let error = fixture.session.await.expect("the daemon panicked");
-    assert!(
-        matches!(
-            error.kind(),
-            io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof
-        ),
+    assert_matches!(
+        error.kind(),
+        io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof,
         "{error}"
     );
 

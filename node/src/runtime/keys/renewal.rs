@@ -287,6 +287,7 @@ async fn store(
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::net::{Ipv4Addr, SocketAddr};
     use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -463,7 +464,7 @@ mod tests {
             }
         };
         let next = tokio::time::timeout(DEADLINE, next).await.unwrap();
-        assert!(matches!(next, TransportEvent::Message { .. }), "{next:?}");
+        assert_matches!(next, TransportEvent::Message { .. }, "{next:?}");
 
         disk.close().await;
         let (_, loaded) = disk::open(dir.path()).unwrap();

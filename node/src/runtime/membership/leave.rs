@@ -18,7 +18,7 @@ use crate::runtime::{Daemon, FLUSH_TIMEOUT, shells};
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Upper bound on the time to stop all containers, including one that is still being created.
-pub(in crate::runtime) const CLEANUP_TIMEOUT: Duration = Duration::from_secs(8 * 60);
+pub(in crate::runtime) const CLEANUP_TIMEOUT: Duration = Duration::from_mins(8);
 
 /// Time for a demotion that another manager has just acknowledged to arrive here.
 const DEMOTION_ARRIVAL: Duration = Duration::from_secs(2);

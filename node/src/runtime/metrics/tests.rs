@@ -298,7 +298,7 @@ async fn names_follow_the_conventions() {
     one_of_each(&all).await;
     let text = all.text();
     for MetricFamily { name, kind, labels } in families(&text) {
-        let base = name.strip_suffix("_total").unwrap_or(&name);
+        let base = name.trim_suffix("_total");
         let help = text
             .lines()
             .find_map(|line| line.strip_prefix(&format!("# HELP {base} ")));

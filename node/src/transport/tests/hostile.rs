@@ -1,5 +1,7 @@
 //! Tests with peers that violate the protocol.
 
+use std::assert_matches;
+
 use super::*;
 use crate::transport::SecretError;
 use crate::transport::protocols::{self, CONTROL, HELLO, JOIN};
@@ -265,7 +267,7 @@ async fn a_member_that_breaks_the_protocol_is_cut_off() {
                 wire::read::<HelloReply>(&mut stream).await.unwrap()
             })
             .await;
-        assert!(matches!(reply, HelloReply::Welcome(_)), "{reply:?}");
+        assert_matches!(reply, HelloReply::Welcome(_), "{reply:?}");
         intruder
             .on_stream(CONTROL[0].0.clone(), async |mut stream| {
                 let _ = stream.write_all(&bytes).await;
@@ -323,18 +325,13 @@ async fn a_secret_request_names_its_node_and_gets_the_managers_reply() {
         }
     }
     let asked_of_worker = manager.handle.secret(worker.id, task, secret).await;
-    assert!(
-        matches!(
-            asked_of_worker,
-            Err(SecretError::Withheld(AccessError::NotYet(_)))
-        ),
+    assert_matches!(
+        asked_of_worker,
+        Err(SecretError::Withheld(AccessError::NotYet(_))),
         "{asked_of_worker:?}"
     );
     let stranger = worker.handle.secret(NodeId(99), task, secret).await;
-    assert!(
-        matches!(stranger, Err(SecretError::Unreachable(_))),
-        "{stranger:?}"
-    );
+    assert_matches!(stranger, Err(SecretError::Unreachable(_)), "{stranger:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -430,7 +427,7 @@ async fn unadmitted_connections_do_not_keep_others_out() {
             wire::read::<HelloReply>(&mut stream).await
         })
         .await;
-    assert!(matches!(reply, Ok(HelloReply::Refused(..))), "{reply:?}");
+    assert_matches!(reply, Ok(HelloReply::Refused(..)), "{reply:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

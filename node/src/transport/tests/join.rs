@@ -1,5 +1,7 @@
 //! Tests of joining with a token and of renewing certificates.
 
+use std::assert_matches;
+
 use shoal_protocol::spec::Availability;
 
 use super::*;
@@ -113,14 +115,12 @@ async fn a_worker_names_managers() {
         .join(&seeds, &token, Availability::Active)
         .await
         .unwrap_err();
-    assert!(
-        matches!(
-            error,
-            JoinError::Refused {
-                reason: JoinRefusal::NoManager,
-                ..
-            }
-        ),
+    assert_matches!(
+        error,
+        JoinError::Refused {
+            reason: JoinRefusal::NoManager,
+            ..
+        },
         "{error:?}"
     );
     link(&mut worker, &mut manager).await;
@@ -164,7 +164,7 @@ async fn the_secret_is_not_sent_to_another_cluster() {
         )
         .await
         .unwrap_err();
-    assert!(matches!(error, JoinError::WrongCluster { .. }), "{error:?}");
+    assert_matches!(error, JoinError::WrongCluster { .. }, "{error:?}");
     node.handle.shutdown().await;
     assert!(
         manager.events.try_recv().is_err(),
@@ -185,7 +185,7 @@ async fn the_secret_is_not_sent_to_a_node_without_a_valid_certificate() {
         .join(&seeds, &cluster.token(Role::Worker), Availability::Active)
         .await
         .unwrap_err();
-    assert!(matches!(error, JoinError::Untrusted { .. }), "{error:?}");
+    assert_matches!(error, JoinError::Untrusted { .. }, "{error:?}");
     node.handle.shutdown().await;
     assert!(
         impostor.events.try_recv().is_err(),
@@ -205,14 +205,12 @@ async fn a_removed_node_may_not_join_again() {
         .join(&seeds, &cluster.token(Role::Worker), Availability::Active)
         .await
         .unwrap_err();
-    assert!(
-        matches!(
-            error,
-            JoinError::Refused {
-                reason: JoinRefusal::Banned,
-                ..
-            }
-        ),
+    assert_matches!(
+        error,
+        JoinError::Refused {
+            reason: JoinRefusal::Banned,
+            ..
+        },
         "{error:?}"
     );
 }
@@ -223,31 +221,29 @@ async fn useless_seeds_are_named() {
     let node = new_node().await;
     let other = new_node().await;
     let token = cluster.token(Role::Worker);
-    assert!(matches!(
+    assert_matches!(
         node.handle.join(&[], &token, Availability::Active).await,
         Err(JoinError::NoSeeds)
-    ));
+    );
     let seed = "no-such-host.invalid".to_owned();
-    assert!(matches!(
+    assert_matches!(
         node.handle
             .join(&[seed], &token, Availability::Active)
             .await,
         Err(JoinError::Unresolvable { .. })
-    ));
+    );
     let seeds = [other.address().to_string()];
     let error = node
         .handle
         .join(&seeds, &token, Availability::Active)
         .await
         .unwrap_err();
-    assert!(
-        matches!(
-            error,
-            JoinError::Refused {
-                reason: JoinRefusal::NotInCluster,
-                ..
-            }
-        ),
+    assert_matches!(
+        error,
+        JoinError::Refused {
+            reason: JoinRefusal::NotInCluster,
+            ..
+        },
         "{error:?}"
     );
     let closed = std::net::TcpListener::bind("127.0.0.1:0")
@@ -259,8 +255,7 @@ async fn useless_seeds_are_named() {
         .join(&[closed.to_string()], &token, Availability::Active)
         .await
         .unwrap_err();
-    assert!(
-        matches!(error, JoinError::Unreachable { address, .. } if address == closed),
+    assert_matches!(error, JoinError::Unreachable { address, .. } if address == closed,
         "{error:?}"
     );
 }
@@ -319,7 +314,7 @@ async fn a_manager_renews_a_members_certificate() {
         .unwrap();
     assert_eq!(certificate.granted.role, Role::Worker);
     let error = manager.handle.renew(worker.id).await.unwrap_err();
-    assert!(matches!(error, RenewError::Refused(_)), "{error:?}");
+    assert_matches!(error, RenewError::Refused(_), "{error:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -335,10 +330,10 @@ async fn a_node_with_an_expired_certificate_rejoins_with_a_token() {
     );
     let mut off_too_long = TestNode::start(key.clone(), Some(ended), 0).await;
     off_too_long.knows(&[&manager]);
-    assert!(matches!(
+    assert_matches!(
         off_too_long.expect_refused().await.0,
         Refusal::Certificate(_)
-    ));
+    );
     off_too_long.handle.shutdown().await;
 
     let mut node = TestNode::start(key, None, 0).await;

@@ -1,5 +1,7 @@
 //! Tests with peers of other versions.
 
+use std::assert_matches;
+
 use super::hostile::{Intruder, hello};
 use super::*;
 use crate::transport::protocols::{CONTROL, HELLO, INCOMPATIBLE};
@@ -64,7 +66,7 @@ async fn the_version_before_is_linked_until_the_upgrade_is_finished() {
     let mut a = cluster.node(Role::Manager).await;
     let key = NodeKey::generate();
     let (mut old, reply) = introduced(&cluster, &key, &a).await;
-    assert!(matches!(reply, HelloReply::Welcome(_)), "{reply:?}");
+    assert_matches!(reply, HelloReply::Welcome(_), "{reply:?}");
     let finished = shoal_control::core::Trust {
         level: Level::CURRENT,
         ..Default::default()
@@ -86,7 +88,7 @@ async fn the_version_before_is_linked_until_the_upgrade_is_finished() {
     old.expect_end().await;
     // The next attempt shows that it still runs the old version. After that it is told why it is refused.
     let (mut old, reply) = introduced(&cluster, &key, &a).await;
-    assert!(matches!(reply, HelloReply::Welcome(_)), "{reply:?}");
+    assert_matches!(reply, HelloReply::Welcome(_), "{reply:?}");
     old.on_stream(control(INCOMPATIBLE), async |mut stream| {
         let _ = stream.write_all(&[0; 4]).await;
         let _ = stream.flush().await;
@@ -119,8 +121,7 @@ async fn a_node_without_a_common_protocol_is_incompatible_and_never_linked() {
     .await;
     old.expect_end().await;
     let event = a.expect("an event", Some).await;
-    assert!(
-        matches!(event, TransportEvent::Incompatible { node } if node == key.node_id()),
+    assert_matches!(event, TransportEvent::Incompatible { node } if node == key.node_id(),
         "{event:?}"
     );
 }

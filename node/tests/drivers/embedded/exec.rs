@@ -25,7 +25,7 @@ async fn read(end: Option<StdioStream>, ended: &CancellationToken) -> String {
     {
         text.extend_from_slice(&buffer[..count]);
     }
-    String::from_utf8_lossy(&text).into_owned()
+    String::from_utf8_lossy_owned(text)
 }
 
 /// Runs a program to its end. Returns its exit code and its output on both streams.

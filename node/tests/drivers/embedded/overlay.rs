@@ -90,7 +90,7 @@ fn in_router(node: NodeId, command: &str) -> anyhow::Result<String> {
         "{command}: {}",
         String::from_utf8_lossy(&output.stderr)
     );
-    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    Ok(String::from_utf8_lossy_owned(output.stdout))
 }
 
 /// Creates the bridge that an engine would create for the network, and returns its name.

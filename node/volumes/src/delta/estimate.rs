@@ -14,7 +14,7 @@ use super::snapshot::Secret;
 use super::{BLOCK_BYTES, READ_BLOCKS, change_time, open_file, open_root, reader_threads, split};
 
 /// A file counts as busy if it has changed within this time. PostgreSQL writes its tables at least this often.
-const BUSY_WITHIN: Duration = Duration::from_secs(5 * 60);
+const BUSY_WITHIN: Duration = Duration::from_mins(5);
 
 /// Smaller files are ignored: few of those that were written recently are still being written during a pause.
 const LARGE_BYTES_MIN: u64 = 32 << 20;

@@ -22,7 +22,7 @@ const CONVERGED_COPY_TIME: Duration = Duration::from_secs(1);
 const PRECOPY_ROUNDS_MAX: usize = 5;
 
 /// Time within which the volume's containers must exit.
-const QUIESCE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+const QUIESCE_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// Interval between requests for the final copy while containers are exiting.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);

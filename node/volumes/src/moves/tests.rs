@@ -1,5 +1,6 @@
 //! Moves of a volume between two nodes, either of which may crash at any point, and backups.
 
+use std::assert_matches;
 use std::sync::Weak;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -480,7 +481,8 @@ async fn a_task_is_refused_if_its_volume_failed_to_arrive() {
     for _ in 0..2 {
         // Each attempt is refused, because the task would start without its data.
         assert!(
-            matches!(wanted().await, Err(AccessError::Refused(reason)) if reason.contains("this node was restarted"))
+            matches!(wanted().await, Err(AccessError::Refused(reason)) if reason.contains("this node was restarted")
+            )
         );
     }
     assert!(pair.has(A).await);
@@ -537,8 +539,9 @@ async fn a_volume_handed_over_to_a_removed_node_is_reclaimed() {
     let ticket = from.offer("db", B).await.unwrap();
     let (_, files) = from.files(&ticket, B, 0, Pass::Final).await.unwrap();
     files.for_each(|_| std::future::ready(())).await;
-    assert!(
-        matches!(from.hand_over(&ticket, A).await, Err(VolumeError::Unknown)),
+    assert_matches!(
+        from.hand_over(&ticket, A).await,
+        Err(VolumeError::Unknown),
         "it is for one node alone"
     );
     from.hand_over(&ticket, B).await.unwrap();
@@ -563,10 +566,7 @@ async fn a_volume_that_was_declined_stays_even_if_it_was_handed_over() {
     assert!(!pair.has(A).await, "only the other node may decline it");
     from.handle_decline(&ticket, B).unwrap();
     assert!(pair.has(A).await);
-    assert!(matches!(
-        from.hand_over(&ticket, B).await,
-        Err(VolumeError::Unknown)
-    ));
+    assert_matches!(from.hand_over(&ticket, B).await, Err(VolumeError::Unknown));
 }
 
 /// Records outlive updates of the daemon.
@@ -606,10 +606,7 @@ async fn a_volume_that_was_used_since_the_last_copy_stays() {
             .await
             .unwrap_or_else(|_| panic!("it is there")),
     );
-    assert!(matches!(
-        from.hand_over(&ticket, B).await,
-        Err(VolumeError::InUse(_))
-    ));
+    assert_matches!(from.hand_over(&ticket, B).await, Err(VolumeError::InUse(_)));
 }
 
 /// Moves a volume from A, where an ended container still refers to it. Returns the reports of A.

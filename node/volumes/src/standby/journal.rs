@@ -161,7 +161,7 @@ fn read_damage(directory: &Path) -> io::Result<Option<String>> {
     if reason.is_empty() {
         return Ok(Some("see the node's log".to_owned()));
     }
-    Ok(Some(String::from_utf8_lossy(&reason).into_owned()))
+    Ok(Some(String::from_utf8_lossy_owned(reason)))
 }
 
 /// Records that the files of a copy are wrong, until a rebased cycle is committed.

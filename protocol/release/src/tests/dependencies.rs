@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use super::*;
 
 /// Returns the release of an application that waits for a migration, which waits for an unchanged database.
@@ -12,10 +14,7 @@ fn with_migration() -> World {
 #[test]
 fn a_service_waits_for_this_run_of_its_migration() {
     let mut world = with_migration();
-    assert!(matches!(
-        world.run(60),
-        Action::Wait(Wait::Dependency { .. })
-    ));
+    assert_matches!(world.run(60), Action::Wait(Wait::Dependency { .. }));
     assert_eq!(world.written, ["migrate"]);
 
     world.set("migrate", TaskState::Complete, None);
@@ -39,13 +38,10 @@ fn a_stale_report_does_not_meet_a_condition() {
 #[test]
 fn a_write_is_repeated_only_while_its_conditions_hold() {
     let mut world = with_migration();
-    assert!(matches!(world.step(), Action::Perform(Operation::Write(_))));
+    assert_matches!(world.step(), Action::Perform(Operation::Write(_)));
     world.response = Some(Response::InDoubt);
     world.service("db").tasks[0].blocker = Some(Blocker::StaleReport);
-    assert!(matches!(
-        world.run(60),
-        Action::Wait(Wait::Dependency { .. })
-    ));
+    assert_matches!(world.run(60), Action::Wait(Wait::Dependency { .. }));
 
     world.service("db").tasks[0].blocker = None;
     world.run(1);
@@ -81,18 +77,14 @@ fn only_a_required_dependency_fails_the_release() {
     let mut world = with_migration();
     world.run(2);
     world.set("migrate", TaskState::Failed, None);
-    assert!(matches!(
-        failure(&world.fails_after(0)),
-        Failure::NotRestarted(_)
-    ));
+    assert_matches!(failure(&world.fails_after(0)), Failure::NotRestarted(_));
     assert_eq!(world.written, ["migrate"]);
 
     let mut world = with_migration();
     world.plan.steps[2].dependencies[0].is_required = false;
     world.run(2);
     world.set("migrate", TaskState::Failed, None);
-    assert!(
-        matches!(world.step(), Action::Perform(Operation::Write(write)) if write.ignored.len() == 1)
+    assert_matches!(world.step(), Action::Perform(Operation::Write(write)) if write.ignored.len() == 1
     );
 }
 

@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use super::*;
 
 /// Returns a release whose new backend serves behind an unchanged front.
@@ -18,13 +20,13 @@ fn an_unchanged_route_has_to_work_after_an_update_and_after_a_rollback() {
 
         world.complete("app");
         world.route = CheckOutcome::Failed;
-        assert!(matches!(
+        assert_matches!(
             world.fails_after(10),
             Cause::Route {
                 has_worked: true,
                 ..
             }
-        ));
+        );
     }
 }
 
@@ -33,7 +35,7 @@ fn a_check_without_a_result_has_not_passed() {
     for outcome in [CheckOutcome::NoResult, CheckOutcome::Unavailable] {
         let mut world = with_new_backend();
         world.route = outcome;
-        assert!(matches!(world.fails_after(90), Cause::Route { .. }));
+        assert_matches!(world.fails_after(90), Cause::Route { .. });
     }
 }
 
@@ -60,13 +62,13 @@ fn a_route_that_failed_before_counts_only_if_its_site_changes() {
         ..RouteRules::default()
     };
     world.route = CheckOutcome::Failed;
-    assert!(matches!(
+    assert_matches!(
         world.fails_after(10),
         Cause::Route {
             has_worked: false,
             ..
         }
-    ));
+    );
 }
 
 #[test]
@@ -83,7 +85,7 @@ fn a_slow_worker_does_not_delay_the_verdict_on_a_backend() {
 
     world.complete("app");
     world.route = CheckOutcome::Failed;
-    assert!(matches!(world.fails_after(10), Cause::Route { .. }));
+    assert_matches!(world.fails_after(10), Cause::Route { .. });
 }
 
 #[test]
@@ -117,7 +119,7 @@ fn a_new_front_that_cannot_pass_does_not_delay_the_verdict_on_its_backend() {
         .set("front", TaskState::Running, Some(UpdateState::Updating))
         .is_serving = false;
     world.route = CheckOutcome::Failed;
-    assert!(matches!(world.fails_after(10), Cause::Route { .. }));
+    assert_matches!(world.fails_after(10), Cause::Route { .. });
 }
 
 #[test]
@@ -129,7 +131,7 @@ fn the_loss_of_an_unchanged_database_does_not_fail_a_route_at_once() {
     world.complete("web");
     world.service("db").tasks[0].blocker = Some(Blocker::StaleReport);
     world.route = CheckOutcome::Failed;
-    assert!(matches!(world.run(100), Action::Wait(_)));
+    assert_matches!(world.run(100), Action::Wait(_));
 
     world.service("db").tasks[0].blocker = None;
     world.route = CheckOutcome::Passed;

@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use super::*;
 
 /// Returns a release that has written a new version of its only service.
@@ -46,12 +48,12 @@ fn each_blocker_has_its_deadline() {
 fn a_task_that_never_gets_healthy_ends_the_wait() {
     let mut world = updating(&[]);
     world.set("app", TaskState::Starting, Some(UpdateState::Updating));
-    assert!(matches!(world.run(30 * 60), Action::Wait(_)));
+    assert_matches!(world.run(30 * 60), Action::Wait(_));
 
     let Action::Undo(causes, _) = world.run(10 * 60) else {
         panic!("it still waits");
     };
-    assert!(matches!(failure(&causes[0]), Failure::NoProgress { .. }));
+    assert_matches!(failure(&causes[0]), Failure::NoProgress { .. });
 }
 
 #[test]
@@ -63,7 +65,7 @@ fn a_timeout_does_not_cut_the_watch_short() {
 
     world.service("web").is_guarded = true;
     world.set("web", TaskState::Running, Some(UpdateState::Updating));
-    assert!(matches!(world.run(30), Action::Wait(_)));
+    assert_matches!(world.run(30), Action::Wait(_));
 
     world.complete("web");
     world.succeeds();
@@ -74,16 +76,13 @@ fn three_crashes_in_a_slot_fail_a_service_without_an_update() {
     let mut world = updating(&[]);
     world.set("app", TaskState::Starting, None);
     for attempt in 0..3 {
-        assert!(matches!(world.run(5), Action::Wait(_)), "{attempt}");
+        assert_matches!(world.run(5), Action::Wait(_), "{attempt}");
         world
             .service("app")
             .tasks
             .push(task(&attempt.to_string(), TaskState::Failed));
     }
-    assert!(matches!(
-        failure(&world.fails_after(0)),
-        Failure::CrashLoop(_)
-    ));
+    assert_matches!(failure(&world.fails_after(0)), Failure::CrashLoop(_));
 }
 
 #[test]
@@ -114,10 +113,7 @@ fn a_crash_counts_while_another_service_is_waited_for() {
         .service("app")
         .tasks
         .push(task("crashed", TaskState::Failed));
-    assert!(matches!(
-        failure(&world.fails_after(0)),
-        Failure::Crashed(_)
-    ));
+    assert_matches!(failure(&world.fails_after(0)), Failure::Crashed(_));
 }
 
 #[test]
@@ -125,16 +121,16 @@ fn a_job_ends_with_its_work() {
     let more = [("/Mode", json!({"ReplicatedJob": {"TotalCompletions": 1}}))];
     let mut world = updating(&more);
     world.set("app", TaskState::Running, None);
-    assert!(matches!(world.run(3600), Action::Wait(_)));
+    assert_matches!(world.run(3600), Action::Wait(_));
     world.set("app", TaskState::Complete, None);
     world.succeeds();
 
     let mut world = updating(&more);
     world.set("app", TaskState::Failed, None);
-    assert!(matches!(
+    assert_matches!(
         failure(&world.fails_after(0)),
         Failure::Job { failed: 1, .. }
-    ));
+    );
 }
 
 #[test]
@@ -153,7 +149,7 @@ fn a_lost_connection_is_no_verdict() {
 
     // The task's ten seconds are not over.
     world.states.has_quorum = true;
-    assert!(matches!(world.run(2), Action::Wait(Wait::Service(_))));
+    assert_matches!(world.run(2), Action::Wait(Wait::Service(_)));
     world.is_reachable = false;
     assert_eq!(world.run(101), Action::Finish(Outcome::Unknown));
 }

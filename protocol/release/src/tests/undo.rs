@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use super::*;
 
 fn with_secret(mut spec: ServiceSpec, name: &str) -> ServiceSpec {
@@ -110,5 +112,5 @@ fn a_release_without_a_version_that_has_served_is_not_undone() {
     world.run(2);
 
     world.service("app").update = Some(UpdateState::Paused);
-    assert!(matches!(world.step(), Action::Finish(Outcome::Failed(_))));
+    assert_matches!(world.step(), Action::Finish(Outcome::Failed(_)));
 }

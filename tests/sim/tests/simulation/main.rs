@@ -1,5 +1,6 @@
 //! Whole clusters in the simulator: many seeds with faults, named scenarios, and proof that the checks can fail.
 
+use std::assert_matches;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -237,11 +238,9 @@ fn without_a_quorum_writes_are_refused_and_tasks_stay() {
             .is_some()),
         "no answer"
     );
-    assert!(
-        matches!(
-            sim.response(request),
-            Some(Err(WriteError::NoQuorum(_) | WriteError::InDoubt(_)))
-        ),
+    assert_matches!(
+        sim.response(request),
+        Some(Err(WriteError::NoQuorum(_) | WriteError::InDoubt(_))),
         "{:?}",
         sim.response(request)
     );

@@ -2,6 +2,7 @@
 //! once, the cluster is recovered from one manager's state. Neither may disturb healthy tasks, and the states before
 //! and after a recovery must not mix.
 
+use std::assert_matches;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -132,8 +133,9 @@ fn a_recovered_cluster_keeps_its_tasks_and_takes_in_who_comes_back() {
         let mut sim = Sim::new(Options::new(seed, 5));
         submit(&mut sim, 0, create(1, 5)).expect("created");
         settle(&mut sim, &BTreeMap::from([(ServiceId(1), 5)]));
-        assert!(
-            matches!(sim.recover(0), Err(WriteError::Precondition(_))),
+        assert_matches!(
+            sim.recover(0),
+            Err(WriteError::Precondition(_)),
             "nothing is lost"
         );
 

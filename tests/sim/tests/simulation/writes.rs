@@ -1,5 +1,6 @@
 //! Regression tests for writes: minimal schedules of faults that once broke a guarantee.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -48,7 +49,7 @@ fn a_removal_that_was_given_up_stays_undone() {
         sim.cut(holder);
         let refusal = submit(&mut sim, holder, Write::RemoveService { id: web })
             .expect_err("there is no quorum");
-        assert!(matches!(refusal, WriteError::InDoubt(_)), "{refusal}");
+        assert_matches!(refusal, WriteError::InDoubt(_), "{refusal}");
         sim.heal(holder);
         settle(&mut sim, &wanted);
         sim.run_for(Duration::from_secs(600));
@@ -89,7 +90,7 @@ fn a_removal_of_a_node_that_was_given_up_stays_undone() {
         },
     )
     .expect_err("there is no quorum");
-    assert!(matches!(refusal, WriteError::InDoubt(_)), "{refusal}");
+    assert_matches!(refusal, WriteError::InDoubt(_), "{refusal}");
     sim.heal(holder);
     sim.run_for(Duration::from_secs(600));
     assert!(sim.hosts()[3].is_running());
@@ -411,8 +412,9 @@ fn full_disks_take_what_frees_room_and_nothing_else() {
             .expect("a manager orders writes");
         sim.full_disks.extend((0..3).filter(|at| *at != holder));
         let refused = submit(&mut sim, holder, create(2, "new", 0));
-        assert!(
-            matches!(refused, Err(WriteError::Storage(_))),
+        assert_matches!(
+            refused,
+            Err(WriteError::Storage(_)),
             "seed {seed}: {refused:?}"
         );
         let removed = submit(&mut sim, holder, Write::RemoveService { id: ServiceId(1) });

@@ -117,7 +117,7 @@ fn address_of(pid: i32) -> Result<IpAddr> {
             .output()
             .context("run ip")
     })?;
-    let text = String::from_utf8_lossy(&output.stdout).into_owned();
+    let text = String::from_utf8_lossy_owned(output.stdout);
     let address = text
         .split_whitespace()
         .skip_while(|word| *word != "inet")

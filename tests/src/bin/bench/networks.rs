@@ -278,7 +278,7 @@ fn address_within(namespace: &Path, network: [u8; 3]) -> Result<Ipv4Addr> {
             .output()
             .context("run ip")
     })?;
-    let text = String::from_utf8_lossy(&output.stdout).into_owned();
+    let text = String::from_utf8_lossy_owned(output.stdout);
     let mut addresses = text
         .split_whitespace()
         .filter_map(|word| word.split_once('/')?.0.parse::<Ipv4Addr>().ok());

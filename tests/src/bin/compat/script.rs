@@ -56,7 +56,7 @@ use super::{fields, rust_client};
 const COMMAND_WAIT: Duration = Duration::from_secs(60);
 
 /// Timeout of a Python program, which may be the whole test suite of a client.
-const PYTHON_WAIT: Duration = Duration::from_secs(45 * 60);
+const PYTHON_WAIT: Duration = Duration::from_mins(45);
 
 /// Timeout for a condition. Swarm needs about 20 s to notice that a node has left.
 const WAIT: Duration = Duration::from_secs(90);

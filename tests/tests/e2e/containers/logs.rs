@@ -52,7 +52,7 @@ impl Follow {
     }
 
     fn text(&self) -> Result<String> {
-        Ok(String::from_utf8_lossy(&fs::read(&self.path)?).into_owned())
+        Ok(String::from_utf8_lossy_owned(fs::read(&self.path)?))
     }
 
     fn numbers(&mut self) -> Result<Numbers> {

@@ -17,7 +17,7 @@ use crate::membership::unauthorized::{seed, two_managers};
 use crate::{START_WAIT, WAIT, check, cluster, wait_healthy};
 
 /// Longer ago than any certificate is valid.
-const LONG_AGO: Duration = Duration::from_secs(100 * 86_400);
+const LONG_AGO: Duration = Duration::from_hours(100 * 24);
 
 /// Nodes 1 and 2 are managers, node 3 has an expired certificate, and node 4 was removed.
 #[test]

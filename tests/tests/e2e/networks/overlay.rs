@@ -91,7 +91,7 @@ fn check_service_discovery(lab: &Lab) -> Result<()> {
 
     for node in lab.nodes() {
         let metrics = http::unix(&node.socket(), "GET", "/metrics", "", WAIT)?;
-        let metrics = String::from_utf8_lossy(&metrics.body).into_owned();
+        let metrics = String::from_utf8_lossy_owned(metrics.body);
         for direction in ["sent", "received"] {
             let name = format!("shoal_overlay_packets_total{{direction=\"{direction}\"}} ");
             let count = metrics

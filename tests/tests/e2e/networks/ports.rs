@@ -66,7 +66,7 @@ fn publish_port_twice(lab: &Lab) -> Result<()> {
 /// be open.
 fn connection_metrics_add_up(lab: &Lab) -> Result<bool> {
     let answer = http::unix(&lab.node(1).socket(), "GET", "/metrics", "", WAIT)?;
-    let text = String::from_utf8_lossy(&answer.body).into_owned();
+    let text = String::from_utf8_lossy_owned(answer.body);
 
     let port = format!("port=\"{PUBLISHED}\",protocol=\"tcp\"");
     // The values of one metric for the port, each with its other labels.

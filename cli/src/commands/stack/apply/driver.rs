@@ -23,7 +23,7 @@ use crate::progress::observer::{Observer, Scope};
 use crate::progress::{OUTAGE_RETRY_DELAY, POLL_INTERVAL, through_outage};
 
 /// Time for which the requests around a release are repeated while the daemon is out of reach.
-pub(super) const OUTAGE_MAX: Duration = Duration::from_secs(5 * 60);
+pub(super) const OUTAGE_MAX: Duration = Duration::from_mins(5);
 
 /// One run of a release.
 struct Driver<'a> {

@@ -4,7 +4,6 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::hash::{BuildHasher, RandomState};
 
 use shoal_protocol::docker_api::{Created, HoldRequest, ReleaseRequest, ReleasedService};
@@ -40,7 +39,7 @@ impl<'a> Holds<'a> {
     }
 
     /// Renews the holds. Errors are ignored, as the daemon refuses a handover whose hold has expired.
-    pub(super) async fn renew(&self) -> Infallible {
+    pub(super) async fn renew(&self) -> ! {
         loop {
             sleep(HOLD_EXPIRY / 5).await;
             let services = self.held.borrow().iter().cloned().collect();

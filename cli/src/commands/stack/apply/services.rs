@@ -13,7 +13,7 @@ use crate::output::warn;
 use crate::registry::{self, RegistryArgs};
 
 /// Timeout for nodes to pull the image of a service without tasks.
-const PULL_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+const PULL_TIMEOUT: Duration = Duration::from_mins(15);
 
 impl Executor<'_> {
     /// Has nodes pull the images that no task pulls now.

@@ -213,6 +213,7 @@ pub(super) fn write_tar<W: Write>(entries: &[Entry], writer: W) -> io::Result<W>
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::os::unix::fs::symlink;
 
     use super::*;
@@ -264,10 +265,10 @@ mod tests {
             file.as_file().set_len(bytes).unwrap();
             scan(file.path().to_str().unwrap(), &BTreeSet::new())
         };
-        assert!(matches!(
+        assert_matches!(
             scan_with(DATA_BYTES_LIMIT as u64).unwrap()[0].kind,
             EntryKind::OnDisk(..)
-        ));
+        );
         assert!(scan_with(UNPACKED_BYTES_MAX + 1).is_err());
     }
 }

@@ -180,6 +180,8 @@ fn is_image_volume_of(service: &str, volume: &str) -> bool {
 #[cfg(test)]
 mod tests {
 
+    use std::assert_matches;
+
     use shoal_protocol::docker_api::{KnownVolume, NodeVolumes};
 
     use crate::commands::stack::renames;
@@ -225,8 +227,7 @@ mod tests {
         lose_node(&mut fixture, "s_db_data-1a2b3c4d.image-e8ewvfzqmnj9");
 
         let warnings = fixture.plan(file).unwrap().warnings;
-        assert!(
-            matches!(&warnings[..], [only] if only.starts_with("s_db starts without")),
+        assert_matches!(&warnings[..], [only] if only.starts_with("s_db starts without"),
             "{warnings:?}"
         );
 

@@ -32,7 +32,7 @@ mod tests;
 const NAME_BYTES_MAX: usize = 253;
 
 /// The stop timeout that represents "wait forever": ten years.
-const STOP_TIMEOUT_INFINITE: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+const STOP_TIMEOUT_INFINITE: Duration = Duration::from_hours(3650 * 24);
 
 /// A command, which clients send as a list or as a single string.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -505,7 +505,7 @@ fn last_segment(path: &str) -> String {
 
 /// Validates a container name, and strips the leading slash that Docker allows.
 pub(crate) fn validate_name(requested: &str) -> Result<String, ApiError> {
-    let name = requested.strip_prefix('/').unwrap_or(requested);
+    let name = requested.trim_prefix('/');
     let is_valid = name.starts_with(|first: char| first.is_ascii_alphanumeric())
         && (2..=NAME_BYTES_MAX).contains(&name.len())
         && name

@@ -1,7 +1,5 @@
 //! `docker wait`: responds with the exit code once a container has exited.
 
-use std::convert::Infallible;
-
 use axum::body::Body;
 use axum::extract::{Path, Query, State};
 use axum::http::header;
@@ -54,7 +52,7 @@ pub(super) async fn wait(
             Ok(exit) => json!({"StatusCode": exit.code, "Error": null}),
             Err(error) => json!({"StatusCode": -1, "Error": {"Message": error.to_string()}}),
         };
-        Ok::<_, Infallible>(format!("{response}\n"))
+        Ok::<_, !>(format!("{response}\n"))
     });
     let headers = [(header::CONTENT_TYPE, "application/json")];
     Ok((headers, Body::from_stream(body)).into_response())

@@ -22,7 +22,7 @@ const RUNNING_MAX: usize = 256;
 /// Upper bound on retained instances. The oldest that are not running are evicted.
 const RETAINED_MAX: usize = 512;
 /// How long instances that are not running are retained.
-const RETENTION: Duration = Duration::from_secs(5 * 60);
+const RETENTION: Duration = Duration::from_mins(5);
 
 /// An exec instance and its state.
 pub(super) struct Instance {

@@ -178,7 +178,7 @@ mod tests {
     /// Upper bound on each wait in these tests.
     const WAIT: Duration = Duration::from_secs(20);
     /// Longer than any limit of the API.
-    const LONG: Duration = Duration::from_secs(24 * 3600);
+    const LONG: Duration = Duration::from_hours(24);
     const HEAD: &[u8] = b"GET / HTTP/1.1\r\nhost: x\r\n\r\n";
 
     /// A clock that only the test moves.

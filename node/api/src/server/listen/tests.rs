@@ -1,5 +1,6 @@
 //! Tests of the sockets and ports, and of which clients are admitted.
 
+use std::assert_matches;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -292,8 +293,9 @@ async fn an_unauthenticated_port_must_be_on_loopback() {
             .await
             .err()
             .unwrap();
-        assert!(
-            matches!(error, ListenError::Unauthenticated { .. }),
+        assert_matches!(
+            error,
+            ListenError::Unauthenticated { .. },
             "{host}: {error}"
         );
         assert!(
@@ -438,10 +440,7 @@ async fn only_a_stale_socket_file_is_replaced() {
         fs::metadata(&path).unwrap().permissions().mode() & 0o777,
         SOCKET_MODE
     );
-    assert!(matches!(
-        UnixSocket::bind(&path, false),
-        Err(ListenError::InUse(_))
-    ));
+    assert_matches!(UnixSocket::bind(&path, false), Err(ListenError::InUse(_)));
     // A daemon that was killed leaves the file behind.
     let UnixSocket { listener, file, .. } = socket;
     std::mem::forget(file);
@@ -451,9 +450,9 @@ async fn only_a_stale_socket_file_is_replaced() {
     drop(socket);
     assert!(!path.exists());
     fs::write(&path, "").unwrap();
-    assert!(matches!(
+    assert_matches!(
         UnixSocket::bind(&path, false),
         Err(ListenError::NotASocket(_))
-    ));
+    );
     assert!(path.exists());
 }

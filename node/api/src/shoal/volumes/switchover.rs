@@ -1,6 +1,5 @@
 //! Promotes a copy whose primary still responds: stops the writers, and runs a last replication cycle first.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use axum::extract::{Query, State};
@@ -84,7 +83,7 @@ impl Api {
         Ok(())
     }
 
-    async fn keep_holding(&self, services: &[ServiceId], token: u64) -> Infallible {
+    async fn keep_holding(&self, services: &[ServiceId], token: u64) -> ! {
         loop {
             sleep(HOLD_EXPIRY / 5).await;
             // The next renewal may succeed in time.

@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use shoal_control::task::NodeIdentity;
@@ -118,8 +119,9 @@ async fn templates_are_filled_in_from_the_tasks_other_files() {
         .provide(&plan(&node, &[(3, 0o400)]))
         .await
         .unwrap_err();
-    assert!(
-        matches!(error, FileError::Withheld(AccessError::Refused(_))),
+    assert_matches!(
+        error,
+        FileError::Withheld(AccessError::Refused(_)),
         "{error}"
     );
     let want = "secret sec3: failed to expand templated data: template: expansion:1:2: executing \"expansion\" at <secret>: \

@@ -307,8 +307,7 @@ impl Root {
 
     /// Finds a user in the container's databases; see [`users::find`].
     pub fn user(&self, wanted: &str, groups: &[String]) -> Result<User, SuperviseError> {
-        let read =
-            |path| String::from_utf8_lossy(&self.read(path, DATABASE_BYTES_MAX)).into_owned();
+        let read = |path| String::from_utf8_lossy_owned(self.read(path, DATABASE_BYTES_MAX));
         users::find(wanted, groups, &read("etc/passwd"), &read("etc/group"))
     }
 

@@ -13,7 +13,7 @@ use crate::embedded::bundle::Bundle;
 use crate::embedded::{cgroup, process};
 
 /// Upper bound on the stop timeout. Every init system times out much earlier.
-const GRACE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+const GRACE_MAX: Duration = Duration::from_hours(24);
 /// Interval at which the kill is repeated while the container has not exited.
 const KILL_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -174,6 +174,8 @@ fn count_allocated(shares: &Shares, node: NodeId) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use shoal_protocol::network::address::{Demand, NetworkDemand};
     use shoal_protocol::record::SlotName;
     use shoal_protocol::spec::{NetworkAttachment, PortConfig, ServiceSpec};
@@ -198,7 +200,7 @@ mod tests {
             at(time),
         );
         let answers = run(control, disk, time, 300);
-        assert!(matches!(answers[..], [(_, Ok(_))]), "{answers:?}");
+        assert_matches!(answers[..], [(_, Ok(_))], "{answers:?}");
     }
 
     /// Returns the only node of a cluster that has a network, at 1.3 s.

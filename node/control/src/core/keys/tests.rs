@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use shoal_protocol::credentials::token::RoleGrant;
 use shoal_protocol::object::Sealed;
 use shoal_protocol::settings::ClusterSettings;
@@ -25,7 +27,7 @@ fn holder() -> (Control, Disk) {
 fn write(control: &mut Control, disk: &mut Disk, write: Write, ms: u64) -> Vec<Action> {
     control.handle_event(Event::Request { request: ms, write }, at(ms));
     let (answers, actions) = run_with_actions(control, disk, ms, 100);
-    assert!(matches!(answers[..], [(_, Ok(_))]), "{answers:?}");
+    assert_matches!(answers[..], [(_, Ok(_))], "{answers:?}");
     actions
 }
 
@@ -489,7 +491,7 @@ fn a_root_and_its_key_generation_change_together() {
             at(4_000),
         );
         let answers = run(&mut control, &mut disk, 4_000, 50);
-        assert!(matches!(answers[..], [(1, Err(_))]), "{answers:?}");
+        assert_matches!(answers[..], [(1, Err(_))], "{answers:?}");
     }
 }
 
@@ -613,7 +615,7 @@ fn the_only_manager_with_the_keys_is_not_demoted() {
         at(4_300),
     );
     let answers = run(&mut control, &mut disk, 4_300, 50);
-    assert!(matches!(answers[..], [(2, Ok(_))]), "{answers:?}");
+    assert_matches!(answers[..], [(2, Ok(_))], "{answers:?}");
 }
 
 #[test]

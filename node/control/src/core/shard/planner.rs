@@ -327,6 +327,8 @@ fn rollback_request(store: &Store, service: ServiceId) -> Option<Write> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use shoal_protocol::TaskState;
     use shoal_protocol::value::{NodeStatus, SCHEMA};
     use shoal_protocol::write::WriteError;
@@ -363,10 +365,10 @@ mod tests {
             spec: spec.clone(),
             credentials: None,
         };
-        assert!(matches!(
+        assert_matches!(
             write(&mut control, &mut disk, create, 4_000)[..],
             [(_, Ok(_))]
-        ));
+        );
         assert_eq!(desired(&control), [TaskState::Running]);
 
         let mut record = control.store().record(&Key::Service(ID)).unwrap();
@@ -389,8 +391,9 @@ mod tests {
             credentials,
         };
         let answers = write(&mut control, &mut disk, update, 7_000);
-        assert!(
-            matches!(&answers[..], [(_, Err(WriteError::Precondition(_)))]),
+        assert_matches!(
+            &answers[..],
+            [(_, Err(WriteError::Precondition(_)))],
             "{answers:?}"
         );
 
@@ -400,7 +403,7 @@ mod tests {
             Write::RemoveService { id: ID },
             8_000,
         );
-        assert!(matches!(answers[..], [(_, Ok(_))]), "{answers:?}");
+        assert_matches!(answers[..], [(_, Ok(_))], "{answers:?}");
         assert!(
             desired(&control)
                 .iter()

@@ -26,7 +26,7 @@ use crate::status::findings::{Findings, one_line};
 /// Upper bound on the names that `shoal status` warns about. `shoal route ls` lists all of them.
 const WARNINGS_MAX: usize = 32;
 /// A certificate is a problem if it expires within this time, or within a tenth of its lifetime if that is shorter.
-const EXPIRY_WARNING: Duration = Duration::from_secs(14 * 86_400);
+const EXPIRY_WARNING: Duration = Duration::from_hours(14 * 24);
 
 /// Returns the state of all routes, and adds their problems to `findings`. Missing tasks are reported by the check of
 /// services instead.

@@ -37,7 +37,7 @@ const FIRST_PROBE_DELAY: Duration = Duration::from_millis(250);
 const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Time after which a running daemon replaces its WireGuard key.
-const KEY_LIFETIME: Duration = Duration::from_secs(24 * 3600);
+const KEY_LIFETIME: Duration = Duration::from_hours(24);
 
 /// An input of [`Paths`].
 #[derive(Debug, Clone)]

@@ -14,7 +14,7 @@ use shoal_protocol::{NodeId, TaskId, Time};
 const FAILURES_MAX: usize = 5;
 
 /// Time for which a failure counts against a node. Source: SwarmKit, `monitorFailures`.
-const FAILURES_WINDOW: Duration = Duration::from_secs(5 * 60);
+const FAILURES_WINDOW: Duration = Duration::from_mins(5);
 
 /// Time for which a node that rejected a task of the service is a last resort. It is short, since a missing image may
 /// be loaded meanwhile.

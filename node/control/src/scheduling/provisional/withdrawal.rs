@@ -12,7 +12,7 @@ use crate::state::store::ProvisionalEntry;
 
 /// Time with a quorum after which a task that was not adopted is stopped in any case. Its successor may be waiting for
 /// its resources.
-const ADOPTION_TIMEOUT: Duration = Duration::from_secs(5 * 60);
+const ADOPTION_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// Updates the desired states of this node's provisional `tasks`, and drops those that are adopted or removed.
 pub fn review(situation: Situation<'_>, tasks: &mut Vec<ProvisionalTask>) {

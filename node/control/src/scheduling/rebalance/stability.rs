@@ -10,11 +10,11 @@ use crate::limits::backoff;
 use crate::scheduler::Cluster;
 
 /// Time for which a node has to be healthy. It doubles with each outage after the first, up to [`WAIT_MAX`].
-const WAIT_MIN: Duration = Duration::from_secs(5 * 60);
-const WAIT_MAX: Duration = Duration::from_secs(80 * 60);
+const WAIT_MIN: Duration = Duration::from_mins(5);
+const WAIT_MAX: Duration = Duration::from_mins(80);
 
 /// Time without an outage after which the earlier ones no longer count.
-const OUTAGES_COUNT_FOR: Duration = Duration::from_secs(6 * 3600);
+const OUTAGES_COUNT_FOR: Duration = Duration::from_hours(6);
 
 /// The recent history of each node.
 #[derive(Debug, Default)]

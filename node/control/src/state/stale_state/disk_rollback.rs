@@ -21,7 +21,7 @@ use crate::state::store::Store;
 
 /// Interval at which a running voter increments its incarnation. An older snapshot is detected even if the node was
 /// never restarted after it was taken.
-pub(crate) const INCARNATION_INTERVAL: Duration = Duration::from_secs(3600);
+pub(crate) const INCARNATION_INTERVAL: Duration = Duration::from_hours(1);
 
 /// Compares this node's incarnation with what its peers know of it.
 #[derive(Debug)]

@@ -28,7 +28,7 @@ const LOST_CHANGES_MAX: usize = 1024;
 const LISTED_NAMES_MAX: usize = 32;
 
 /// Time for which operators are told about lost changes.
-const WARNING_RETENTION: Duration = Duration::from_secs(30 * 86_400);
+const WARNING_RETENTION: Duration = Duration::from_hours(30 * 24);
 
 /// Changes of a former lineage that this node had and the current lineage lacks.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]

@@ -10,7 +10,7 @@ use crate::status::findings::{Problem, one_line};
 
 /// Number of consecutive failures within [`WINDOW`] that make a crash loop.
 const FAILURES_MIN: usize = 3;
-const WINDOW: Duration = Duration::from_secs(15 * 60);
+const WINDOW: Duration = Duration::from_mins(15);
 
 /// Returns a problem for each service that has a slot in a crash loop.
 pub fn crash_loops(store: &Store, now: WallTime) -> impl Iterator<Item = Problem> {

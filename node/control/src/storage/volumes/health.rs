@@ -24,7 +24,7 @@ use crate::storage::data::usage::Usage;
 const LISTED_MAX: usize = 20;
 
 /// How long a promotion is reported.
-const PROMOTION_SHOWN: Duration = Duration::from_secs(24 * 60 * 60);
+const PROMOTION_SHOWN: Duration = Duration::from_hours(24);
 
 /// Returns the state of each volume with a standby, and adds any problems to `findings`.
 pub fn check(facts: Facts<'_>, now: WallTime, findings: &mut Findings) -> Vec<StandbyStatus> {

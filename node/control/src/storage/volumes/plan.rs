@@ -21,7 +21,7 @@ use crate::storage::data::{FIRST_SLOT, has_image_data};
 mod catch_up;
 
 /// How long a copy is kept after the last service stopped asking for it, unless the disk runs out of space.
-pub const RETIRED_COPY_KEPT: Duration = Duration::from_secs(24 * 60 * 60);
+pub const RETIRED_COPY_KEPT: Duration = Duration::from_hours(24);
 
 /// Upper bound on how long a node reports the destination of a volume that has left it.
 const DEPARTURE_REPORTED_MAX: Duration = Duration::from_secs(60);

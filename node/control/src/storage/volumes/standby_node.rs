@@ -9,7 +9,7 @@ use super::{Facts, Group, Liveness, change, copy_on, is_available};
 use crate::state::store::Store;
 
 /// How long a standby that is down keeps its role. Waiting for a reboot costs less than copying everything again.
-const STANDBY_GRACE: Duration = Duration::from_secs(10 * 60);
+const STANDBY_GRACE: Duration = Duration::from_mins(10);
 
 /// Returns the changes that give a group's volumes the standby that they should have.
 pub(super) fn assign(facts: Facts<'_>, group: &Group<'_>) -> Vec<VolumeChange> {

@@ -1,6 +1,7 @@
 //! Archives as builders write them, with the trees that Docker Engine makes of them, and as an attacker would write
 //! them. Needs root, as unpacking does.
 
+use std::assert_matches;
 use std::fs;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
@@ -337,10 +338,7 @@ fn a_damaged_archive_is_refused() {
     ] {
         let target = tempfile::tempdir().unwrap();
         let result = unpack(bytes.as_slice(), target.path(), io::sink(), BYTES_MAX);
-        assert!(
-            matches!(result, Err(ImageError::Invalid(_))),
-            "{name}: {result:?}"
-        );
+        assert_matches!(result, Err(ImageError::Invalid(_)), "{name}: {result:?}");
     }
 }
 

@@ -36,7 +36,7 @@ const CLONES_MAX: usize = 512;
 const SHADOW_BYTES_MIN: u64 = 32 << 20;
 
 /// Files that have not changed for longer get no shadow.
-const SHADOW_AGE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+const SHADOW_AGE_MAX: Duration = Duration::from_hours(24);
 
 /// A file keeps no shadow between replication cycles if more than one in this many blocks was overwritten.
 const COSTLY_SHARE: usize = 8;

@@ -33,17 +33,17 @@ const LIVE_PASSES_MAX: usize = 4;
 
 /// Interval at which a volume is walked regardless, to find what a process outside of containers writes without an
 /// event.
-const WALK_INTERVAL: Duration = Duration::from_secs(60 * 60);
+const WALK_INTERVAL: Duration = Duration::from_hours(1);
 
 /// Bytes of a copy that are verified for each second between two cycles, and the maximum time that counts.
 const VERIFIED_RATE: f64 = (2 << 20) as f64;
-const VERIFIED_TIME_MAX: Duration = Duration::from_secs(5 * 60);
+const VERIFIED_TIME_MAX: Duration = Duration::from_mins(5);
 
 /// The kernel takes ctimes from a clock that lags by up to this much.
 const CLOCK_TICK: Duration = Duration::from_millis(10);
 
 /// Time limit for capturing the last changes if no container is frozen.
-const UNFROZEN_TIMEOUT: Duration = Duration::from_secs(3600);
+const UNFROZEN_TIMEOUT: Duration = Duration::from_hours(1);
 
 const SPOOL_BUFFER_BYTES: usize = 1 << 20;
 

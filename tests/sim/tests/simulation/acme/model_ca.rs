@@ -9,8 +9,8 @@ use shoal_protocol::WallTime;
 use shoal_protocol::credentials::tls::{Certificate, Order, Registration, digest};
 use shoal_protocol::object::Sealed;
 
-pub const HOUR: Duration = Duration::from_secs(3600);
-pub const DAY: Duration = Duration::from_secs(86_400);
+pub const HOUR: Duration = Duration::from_hours(1);
+pub const DAY: Duration = Duration::from_hours(24);
 
 /// Time that a validation takes. Let's Encrypt shows the challenge as pending meanwhile, and refuses a second request.
 const VALIDATION_TIME: Duration = Duration::from_secs(3);

@@ -95,7 +95,7 @@ impl Objects {
                 );
             }
         }
-        let object = path.strip_suffix("/update").unwrap_or(path);
+        let object = path.trim_suffix("/update");
         let version = self.versions.get(object).copied().unwrap_or_default();
         text.replace("<version>", &version.to_string())
             .replace("%3Cversion%3E", &version.to_string())

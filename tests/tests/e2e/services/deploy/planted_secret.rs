@@ -97,7 +97,7 @@ fn read_everything(lab: &Lab) -> Result<String> {
     let socket = lab.node(1).dir().join("read.sock");
     let get = |path: &str| -> Result<String> {
         let answer = http::unix(&socket, "GET", path, "", WAIT)?;
-        Ok(String::from_utf8_lossy(&answer.body).into_owned())
+        Ok(String::from_utf8_lossy_owned(answer.body))
     };
     let ids = |path: &str, field: &str| -> Result<Vec<String>> {
         let list: Value = serde_json::from_str(&get(path)?)?;

@@ -109,7 +109,7 @@ pub(super) fn is_restored(spec: &ServiceSpec) -> bool {
     !images.is_empty()
         && images
             .iter()
-            .all(|image| is_digest(image.strip_prefix(&prefix).unwrap_or(image)))
+            .all(|image| is_digest(image.trim_prefix(&prefix)))
 }
 
 /// Replaces the resolved images in `spec` by those of the `previous` spec, or clears them if the image name changed.

@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::fs;
 use std::os::unix::fs::{MetadataExt, symlink};
 
@@ -114,10 +115,7 @@ fn a_symlink_target_is_resolved_inside_the_container() {
         assert_eq!(target(path).unwrap().as_deref(), Some(want), "{path}");
     }
     for path in ["/round", "/site/a.txt/", "/site/a.txt/b", "/a\0b"] {
-        assert!(
-            matches!(target(path), Err(DriverError::Invalid(_))),
-            "{path}"
-        );
+        assert_matches!(target(path), Err(DriverError::Invalid(_)), "{path}");
     }
 }
 

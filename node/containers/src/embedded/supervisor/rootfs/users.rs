@@ -109,7 +109,7 @@ pub fn find(
 
 /// Parses an identifier; `None` if the text is a name.
 fn number(text: &str) -> Result<Option<u32>, SuperviseError> {
-    let digits = text.strip_prefix(['+', '-']).unwrap_or(text);
+    let digits = text.trim_prefix(['+', '-']);
     if digits.is_empty() || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
         return Ok(None);
     }

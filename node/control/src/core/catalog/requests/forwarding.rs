@@ -261,6 +261,8 @@ impl Requests {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use shoal_protocol::ServiceId;
     use shoal_protocol::value::NodeStatus;
 
@@ -333,7 +335,7 @@ mod tests {
             at(4_001),
         );
         let answers = run(&mut control, &mut disk, 4_001, 100);
-        assert!(matches!(answers[..], [(2, Ok(_))]), "{answers:?}");
+        assert_matches!(answers[..], [(2, Ok(_))], "{answers:?}");
         assert!(control.store().service_spec(ServiceId(7)).is_some());
     }
 }

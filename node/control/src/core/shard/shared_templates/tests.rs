@@ -1,5 +1,7 @@
 //! Tests of what is written of a service's templates, and when.
 
+use std::assert_matches;
+
 use shoal_protocol::record::SlotName;
 use shoal_protocol::value::{NodeStatus, Value};
 use shoal_protocol::write::{CredentialsChange, Write};
@@ -43,7 +45,7 @@ fn write(control: &mut Control, disk: &mut Disk, write: Write, from: u64) {
         at(from),
     );
     let answers = run(control, disk, from, 300);
-    assert!(matches!(answers[..], [(_, Ok(_))]), "{answers:?}");
+    assert_matches!(answers[..], [(_, Ok(_))], "{answers:?}");
 }
 
 fn create(control: &mut Control, disk: &mut Disk, spec: String, from: u64) {

@@ -1,5 +1,7 @@
 //! Verdicts on paths that are far, lossy or behind NAT.
 
+use std::assert_matches;
+
 use super::*;
 use ProbeOutcome::{Refused, Silent};
 
@@ -231,7 +233,7 @@ fn any_data_is_a_sign_of_life_until_a_node_departs() {
     });
     assert_eq!(judge.verdict(Silent, 5000), None);
     judge.handle(Event::DataReceived { node: NODE });
-    assert!(matches!(judge.view.health(NODE), Health::Restarting { .. }));
+    assert_matches!(judge.view.health(NODE), Health::Restarting { .. });
 }
 
 #[test]

@@ -12,10 +12,10 @@ use shoal_protocol::credentials::tls::{Account, Certificate, Issuer, Site};
 use crate::network::http::declared::domain;
 use crate::state::store::Store;
 
-pub(super) const HOUR: Duration = Duration::from_secs(3600);
-pub(super) const DAY: Duration = Duration::from_secs(86_400);
+pub(super) const HOUR: Duration = Duration::from_hours(1);
+pub(super) const DAY: Duration = Duration::from_hours(24);
 /// The longest window of a limit.
-pub(in crate::network::http) const WEEK: Duration = Duration::from_secs(7 * 86_400);
+pub(in crate::network::http) const WEEK: Duration = Duration::from_hours(7 * 24);
 
 /// Age after which an order is no longer validated.
 pub(super) const VALIDATION_TIMEOUT: Duration = HOUR;

@@ -34,7 +34,7 @@ fn a_task_with_data_waits_for_its_node_unless_its_service_says_otherwise() {
         world.settle();
         world.set_failed(1, true);
         world.settle();
-        world.pass(Duration::from_secs(3600));
+        world.pass(Duration::from_hours(1));
         world.settle();
         assert_eq!(world.nodes_used(), [want], "{name}");
     }
@@ -49,7 +49,7 @@ fn a_task_does_not_go_back_to_an_older_copy_when_its_node_is_lost() {
     world.set_volumes(2, &["db"]);
     world.set_failed(1, true);
     world.settle();
-    world.pass(Duration::from_secs(3600));
+    world.pass(Duration::from_hours(1));
     world.settle();
     let task = world.current()[0].1.clone();
     let why = "several nodes have its volumes: n1, n2; choose one with 'shoal service move'";

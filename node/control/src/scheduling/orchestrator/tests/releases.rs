@@ -63,7 +63,7 @@ fn only_a_new_version_replaces_a_migration_on_a_lost_node() {
     let task = only_task(&world).id;
     world.set_failed(node, true);
     world.settle();
-    world.pass(Duration::from_secs(3600));
+    world.pass(Duration::from_hours(1));
     world.settle();
     assert_eq!(only_task(&world).id, task);
     assert!(only_task(&world).note.contains("outcome is unknown"));

@@ -100,7 +100,7 @@ fn with_start_first_a_drained_task_runs_until_its_replacement_does() {
     );
 
     let (mut world, here, _) = drained();
-    world.pass(Duration::from_secs(3600));
+    world.pass(Duration::from_hours(1));
     assert!(
         world.plan().is_empty() && world.nodes_used().contains(&here),
         "however long that takes"

@@ -1,5 +1,7 @@
 //! Planned replacements: the next task is prepared before the running one ends.
 
+use std::assert_matches;
+
 use super::*;
 
 type Change = fn(&mut World, &str);
@@ -67,8 +69,9 @@ fn a_task_keeps_running_while_its_successor_cannot_be_prepared() {
             .as_ref()
             .map(|progress| (progress.state, progress.message.clone()));
         if let Some((state, message)) = is_failed {
-            assert!(
-                matches!(state, UpdateState::Paused | UpdateState::RollbackPaused),
+            assert_matches!(
+                state,
+                UpdateState::Paused | UpdateState::RollbackPaused,
                 "{name}: {message}"
             );
             assert!(message.contains("No such image"), "{name}: {message}");

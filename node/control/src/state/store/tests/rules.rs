@@ -1,5 +1,7 @@
 //! Single rules of the store: which records are refused or quarantined, which ones count, and how values are read back.
 
+use std::assert_matches;
+
 use shoal_protocol::credentials::token::Role;
 
 use super::repair::repair;
@@ -198,14 +200,14 @@ fn a_write_is_checked_before_it_is_authored() {
         members: vec![NodeId(2), NodeId(1)],
         previous: Vec::new(),
     });
-    assert!(matches!(
+    assert_matches!(
         store.put(Key::Voters, stamp(1, 1), NodeId(1), Some(&claim)),
         Err(PutError::Value(_))
-    ));
-    assert!(matches!(
+    );
+    assert_matches!(
         store.put(Key::Voters, stamp(1, 1), NodeId(1), Some(&voters)),
         Err(PutError::Value(_))
-    ));
+    );
     assert!(store.is_empty());
     let key = Key::Claim(LeaseId(1));
     store
@@ -230,7 +232,7 @@ fn a_write_is_checked_before_it_is_authored() {
         ))
     );
     let huge = service_object(&" ".repeat(BODY_BYTES_MAX));
-    assert!(matches!(
+    assert_matches!(
         store.put(
             Key::Service(ServiceId(1)),
             stamp(1, 1),
@@ -238,7 +240,7 @@ fn a_write_is_checked_before_it_is_authored() {
             Some(&huge)
         ),
         Err(PutError::Record(RecordError::BodyTooLarge { .. }))
-    ));
+    );
 }
 
 #[test]

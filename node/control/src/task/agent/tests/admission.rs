@@ -1,5 +1,7 @@
 //! Admission of tasks: waiting for resources on the node, and for records.
 
+use std::assert_matches;
+
 use super::*;
 
 /// Returns a task that reserves memory and publishes a port on this node.
@@ -80,8 +82,9 @@ fn a_container_is_not_created_while_another_may_use_its_volumes() {
     let mut agent = listed_agent();
     set(&mut agent, &[(1, wanted(TaskState::Ready))], at(1));
     let actions = answer_all_calls(&mut agent, at(1));
-    assert!(
-        matches!(calls(&actions)[..], [DriverCall::Check { .. }]),
+    assert_matches!(
+        calls(&actions)[..],
+        [DriverCall::Check { .. }],
         "{actions:?}"
     );
     assert!(
@@ -90,11 +93,9 @@ fn a_container_is_not_created_while_another_may_use_its_volumes() {
     );
     set(&mut agent, &[(1, wanted(TaskState::Running))], at(2));
     let actions = answer_all_calls(&mut agent, at(2));
-    assert!(
-        matches!(
-            calls(&actions)[..],
-            [DriverCall::Prepare(_), DriverCall::Start(_)]
-        ),
+    assert_matches!(
+        calls(&actions)[..],
+        [DriverCall::Prepare(_), DriverCall::Start(_)],
         "{actions:?}"
     );
 }

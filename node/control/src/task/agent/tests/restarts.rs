@@ -1,5 +1,7 @@
 //! Adoption of the containers that a daemon finds at its start.
 
+use std::assert_matches;
+
 use super::*;
 
 #[test]
@@ -217,10 +219,10 @@ fn a_routed_task_keeps_its_state_through_a_restart_until_its_port_accepts() {
 
         for result in [PortState::Closed(Vec::new()), PortState::Open] {
             assert_eq!(state(&agent), before);
-            assert!(matches!(
+            assert_matches!(
                 calls(&drain(&mut agent))[..],
                 [DriverCall::ProbePort { .. }]
-            ));
+            );
             agent.handle_report(TaskId(1), DriverReport::PortProbed(result), at(2));
         }
         assert_eq!(state(&agent), TaskState::Running);

@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use serde_json::json;
 use shoal_protocol::credentials::tls::{Certificate, Issuer, Site, TlsRecord};
 use shoal_protocol::object::Sealed;
@@ -198,10 +200,7 @@ fn a_write_from_an_outdated_reading_is_refused() {
 fn a_reserved_name_is_never_ordered_and_keeps_the_certificate_of_its_former_issuer() {
     let (mut store, _) = with_certificate();
     deploy(&mut store, 1, "80=a.test,nas,www.example.com", &[]).unwrap();
-    assert!(matches!(
-        Acme::default().next_step(&store, Time(0)),
-        Step::Wait(_)
-    ));
+    assert_matches!(Acme::default().next_step(&store, Time(0)), Step::Wait(_));
     assert_eq!(findings(&store).matches("or tls=internal").count(), 3);
     assert_eq!(
         (
@@ -211,8 +210,8 @@ fn a_reserved_name_is_never_ordered_and_keeps_the_certificate_of_its_former_issu
         (2, Vec::new())
     );
     deploy(&mut store, 1, "", &[]).unwrap();
-    assert!(matches!(
+    assert_matches!(
         maintenance::plan(&store, WallTime(1))[..],
         [(_, _, maintenance::Work::Remove)]
-    ));
+    );
 }

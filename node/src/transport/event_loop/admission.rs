@@ -41,6 +41,11 @@ const REFUSALS_MAX: usize = 256;
 /// Time after which the same refusal from the same address is reported again.
 const REFUSAL_REPEAT: Duration = Duration::from_secs(30);
 
+/// The text around the version in [`outdated_message`]. The previous release has the same.
+const OUTDATED_PREFIX: &str =
+    "this node's version is incompatible with the cluster; install shoal ";
+const OUTDATED_SUFFIX: &str = " or later";
+
 impl EventLoop {
     /// Closes one connection from a node that is not admitted, if there are too many of them.
     pub(super) fn evict_unadmitted(&mut self) {
@@ -309,20 +314,19 @@ impl EventLoop {
         outcome: Outcome,
     ) {
         let (attempt, admitted) = match outcome {
-            Outcome::Admitted(peer) if self.check_incompatible(&peer) => {
-                (dialer::Outcome::Refused, None)
-            }
+            // An incompatible node that admits this one does not know yet. It learns that from the control stream.
             Outcome::Admitted(peer) => (dial_outcome(member, peer.certificate.node), Some(peer)),
             Outcome::Failed(error) => {
                 tracing::debug!(%address, %error, "the handshake with the node at this address failed");
                 (dialer::Outcome::Failed, None)
             }
             Outcome::Refused(Refusal::Duplicate, _) => (dialer::Outcome::SimultaneousOpen, None),
-            // Each of two incompatible nodes takes the other for the outdated one.
-            Outcome::Refused(Refusal::Certificate(_), Some(by))
-                if self.incompatible.contains_key(&by.node) =>
-            {
+            Outcome::Refused(reason, Some(by)) if let Some(wanted) = wanted_level(&reason) => {
                 self.emit(by.node, TransportEvent::Incompatible { node: by.node });
+                // Each of two incompatible nodes takes the other for the outdated one.
+                if wanted > Level::CURRENT {
+                    self.report_refusal(address, reason, Some(by));
+                }
                 (dialer::Outcome::Refused, None)
             }
             Outcome::Refused(reason, by) => {
@@ -374,8 +378,11 @@ impl EventLoop {
         let task_events = self.task_events.clone();
         tokio::spawn(async move {
             let event = match stream.await {
-                Ok(Ok((stream, protocol))) => {
+                Ok(Ok((mut stream, protocol))) => {
                     let level = level_of(&protocol, &CONTROL).unwrap_or(INCOMPATIBLE);
+                    if level == INCOMPATIBLE {
+                        complete_negotiation(&mut stream).await;
+                    }
                     TaskEvent::Control {
                         connection: id,
                         stream,
@@ -502,7 +509,10 @@ impl EventLoop {
         let node = peer.certificate.node;
         if level < self.shared.admission().level() {
             tracing::debug!(%node, %level, "refused a link to a node whose level is too low");
-            self.incompatible.insert(node, peer.incarnation);
+            // If another protocol was negotiated, the node knows of no problem. The next connection offers it none.
+            if level == INCOMPATIBLE {
+                self.incompatible.insert(node, peer.incarnation);
+            }
             self.emit(node, TransportEvent::Incompatible { node });
             return self.close(id);
         }
@@ -655,10 +665,27 @@ impl EventLoop {
 
 /// Returns the refusal for a node whose version is too old, worded for display on that node.
 pub(crate) fn outdated_message() -> String {
-    format!(
-        "this node's version is incompatible with the cluster; install shoal {} or later",
-        Level::CURRENT
+    format!("{OUTDATED_PREFIX}{}{OUTDATED_SUFFIX}", Level::CURRENT)
+}
+
+/// Returns the level that a node asks for if it refuses this one's version. The handshake has only the text for that.
+fn wanted_level(refusal: &Refusal) -> Option<Level> {
+    let Refusal::Certificate(text) = refusal else {
+        return None;
+    };
+    Level::from_version(
+        text.strip_prefix(OUTDATED_PREFIX)?
+            .strip_suffix(OUTDATED_SUFFIX)?,
     )
+}
+
+/// Waits until the peer has seen the protocol of a stream. Its name is otherwise sent only with the first data.
+async fn complete_negotiation(stream: &mut Stream) {
+    let _ = tokio::time::timeout(
+        REFUSAL_TIMEOUT,
+        futures::AsyncReadExt::read(stream, &mut [0]),
+    )
+    .await;
 }
 
 /// Returns the outcome of an attempt to reach a member, given that the responding node admits this one.

@@ -44,15 +44,19 @@ fn refuse_and_restart(lab: &Lab, old: &Path, new: &Path) -> Result<()> {
     // A daemon that is upgraded by hand stays apart, and can go back.
     restart(lab, 3, new)?;
     wait_for_problem(lab, 3, "this cluster has not finished its upgrade to 0.7")?;
-    wait_for_problem(lab, 3, "n1 runs a version that this one cannot talk to")?;
-    wait_for_problem(lab, 1, "n3 runs a version that this one cannot talk to")?;
+    // Whichever node has dialled first, neither takes the other for lost.
+    for (node, other) in [(1, 3), (2, 3), (3, 1), (3, 2)] {
+        wait_for_incompatible(lab, node, other)?;
+    }
     replace(lab, 3, old)?;
 
     // With the second of three daemons the level rises, and the last one is left alone until it follows.
     restart(lab, 3, new)?;
     restart(lab, 2, new)?;
     wait_for_level(lab, 2)?;
-    wait_for_problem(lab, 2, "n1 runs a version that this one cannot talk to")?;
+    for (node, other) in [(2, 1), (3, 1), (1, 2), (1, 3)] {
+        wait_for_incompatible(lab, node, other)?;
+    }
     replace(lab, 1, new)?;
     wait_for_level(lab, 1)?;
 
@@ -122,6 +126,14 @@ fn restart(lab: &Lab, node: usize, programs: &Path) -> Result<()> {
     lab.node(node).stop()?;
     lab.node(node).install(programs)?;
     lab.node(node).start_and_wait(START_WAIT).map(drop)
+}
+
+fn wait_for_incompatible(lab: &Lab, node: usize, other: usize) -> Result<()> {
+    wait_for_problem(
+        lab,
+        node,
+        &format!("n{other} runs a version that this one cannot talk to"),
+    )
 }
 
 fn wait_for_problem(lab: &Lab, node: usize, problem: &str) -> Result<()> {

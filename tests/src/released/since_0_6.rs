@@ -46,6 +46,28 @@ pub fn check(lab: &Lab) -> Result<()> {
     .map(drop)
 }
 
+/// Fails if a deployment of the stack's unchanged file replaces its task.
+pub fn deploy_again(lab: &Lab) -> Result<()> {
+    let node = lab.node(1);
+    let tasks = || {
+        node.shoal().ok(&[
+            "stack",
+            "ps",
+            "-q",
+            "-f",
+            "desired-state=running",
+            "checked",
+        ])
+    };
+    let before = tasks()?;
+
+    deploy_stack(node, 2, &["--skip-checks"])?;
+
+    let after = tasks()?;
+    ensure!(after == before, "the task {before} was replaced by {after}");
+    Ok(())
+}
+
 fn deploy_stack(node: Node<'_>, version: u32, flags: &[&str]) -> Result<()> {
     let project = node.dir().join("checked");
     fs::create_dir_all(&project)?;

@@ -36,8 +36,8 @@ fn sites() -> Table {
     table
 }
 
-/// Makes a handshake for `name`, and trusts only the certificate that `table` has for `a.test`.
-async fn handshake(wire: Wire, table: &Table, name: &'static str) -> io::Result<Wire> {
+/// Returns a client that trusts only the certificate that `table` has for `a.test`.
+fn connector(table: &Table) -> TlsConnector {
     let mut roots = RootCertStore::empty();
     roots
         .add(table.certificates["a.test"].cert[0].clone())
@@ -45,11 +45,25 @@ async fn handshake(wire: Wire, table: &Table, name: &'static str) -> io::Result<
     let config = shoal_tls::client_builder()
         .with_root_certificates(roots)
         .with_no_client_auth();
-    Ok(Wire(Box::new(
-        TlsConnector::from(Arc::new(config))
-            .connect(name.try_into().unwrap(), wire.0)
-            .await?,
-    )))
+    TlsConnector::from(Arc::new(config))
+}
+
+async fn handshake(wire: Wire, table: &Table, name: &'static str) -> io::Result<Wire> {
+    let stream = connector(table).connect(name.try_into().unwrap(), wire.0);
+    Ok(Wire(Box::new(stream.await?)))
+}
+
+#[tokio::test]
+async fn the_key_exchange_is_post_quantum() {
+    let table = sites();
+    let fixture = Fixture::with(table.clone(), Scheme::Https, Limits::default());
+    let wire = fixture.client("").await;
+
+    let stream = connector(&table).connect("a.test".try_into().unwrap(), wire.0);
+    let stream = stream.await.unwrap();
+
+    let group = stream.get_ref().1.negotiated_key_exchange_group().unwrap();
+    assert_eq!(group.name(), rustls::NamedGroup::X25519MLKEM768);
 }
 
 #[tokio::test]

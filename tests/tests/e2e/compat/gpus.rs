@@ -160,6 +160,20 @@ fn run_on_gpus(lab: &Lab) -> Result<()> {
             .shoal
             .ok(&["exec", "app_all", "test", "-c", "/dev/nvidia1"])?;
         Ok(nodes_of(lab, "app_all")? == "n2")
+    })?;
+
+    fail_hook(lab, host.path())
+}
+
+fn fail_hook(lab: &Lab, host: &Path) -> Result<()> {
+    let hook = "#!/bin/sh\necho 'libcuda.so.570 is missing' >&2\nexit 1\n";
+    fs::write(host.join("hook.sh"), hook)?;
+    let shoal = lab.node(1).shoal();
+    shoal.ok(&["service", "update", "--detach", "--force", "app_all"])?;
+
+    let errors = ["service", "ps", "--no-trunc", "app_all"];
+    wait_until("the task's error has the hook's message", WAIT, || {
+        Ok(shoal.ok(&errors)?.contains("libcuda.so.570 is missing"))
     })
     .map(drop)
 }

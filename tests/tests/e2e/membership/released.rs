@@ -86,6 +86,7 @@ fn check_release(lab: &Lab, release: &Release) -> Result<()> {
     }
     if release.contents() >= Contents::Since0_6 {
         since_0_6::check(lab)?;
+        since_0_6::deploy_again(lab)?;
     }
     Ok(())
 }

@@ -25,7 +25,7 @@ const fn version_of(level: Level) -> u32 {
     level.0 as u32
 }
 
-/// Encoded records by [`Key::canonical`].
+/// Encoded records by [`Key::canonical`](shoal_protocol::record::Key::canonical).
 pub(super) const RECORDS: TableDefinition<'static, &[u8], &[u8]> = TableDefinition::new("records");
 /// Single values, keyed by the names below.
 pub(super) const VALUES: TableDefinition<'static, &str, &[u8]> = TableDefinition::new("things");

@@ -145,3 +145,9 @@ impl CliError {
 pub(crate) fn decode_error(error: serde_json::Error) -> CliError {
     CliError::Failed(format!("failed to decode the daemon's response: {error}"))
 }
+
+impl From<shoal_plan::PlanError> for CliError {
+    fn from(error: shoal_plan::PlanError) -> Self {
+        Self::Failed(error.to_string())
+    }
+}

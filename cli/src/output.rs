@@ -202,6 +202,11 @@ pub(crate) fn listed_labels(labels: &BTreeMap<String, String>) -> String {
     pairs.join(",")
 }
 
+/// Prints one line of data, without the control characters that names from the cluster may have.
+pub(crate) fn print_line(line: &str) -> Result<(), CliError> {
+    print(&format!("{}\n", crate::table::printable(line)))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -45,7 +45,7 @@ pub use plan::{
     Refusal, StorageChange,
 };
 pub use reachability::{NodeReachability, TaskReachability};
-pub use release::{HoldRequest, ReleaseRequest, ReleaseStatus, ReleasedService, StackReleases};
+pub use release::{ReleaseStatus, StackReleases};
 pub use service::{
     Endpoint, JobStatus, PlannedMove, RebalanceStatus, Restarts, ScheduleStatus, Service,
     ServiceStatus, UpdateStatus, VirtualIp,

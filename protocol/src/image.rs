@@ -240,6 +240,14 @@ fn is_port(text: &str) -> bool {
     text.parse::<u16>().is_ok_and(|port| port > 0)
 }
 
+/// Returns a reference without its digest if it has a tag, as listings show it.
+pub fn without_digest(image: &str) -> &str {
+    match image.split_once('@') {
+        Some((tagged, _)) if tagged.contains(':') => tagged,
+        Some(_) | None => image,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

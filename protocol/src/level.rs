@@ -46,6 +46,9 @@ impl Level {
     /// From this level on, a slot remembers that its tasks keep running ([`crate::value::Slot::keeps_running`]).
     pub const IMPLIED_RESTARTS: Level = Level(9);
 
+    /// From this level on, a stack has a [`crate::stack::StackRecord`]. Below it, `shoal stack` changes nothing.
+    pub const STACK_RECORDS: Level = Level(9);
+
     /// Refuses `feature` if this level is below `needed`, the level that introduced it.
     pub fn require(self, needed: Level, feature: &str) -> Result<(), LevelTooLow> {
         if self >= needed {

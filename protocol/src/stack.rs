@@ -1,10 +1,10 @@
-//! The releases of a stack as the catalog stores them.
+//! The record of a stack: its history, its revisions, the version that last served, and its running release.
 //!
-//! A stack has two records. [`StackRecord`] has the results of its last releases, and the progress of a running one. The
-//! plan of that release is a record of its own, because it is large and seldom changes. The package `shoal-release` defines
-//! the formats of the plan, the report and the checkpoint.
+//! Only the rules of [`crate::write::stack`] write it. Each step of a release rewrites the [`StackRecord`], so the specs,
+//! which are large and seldom change, are [parts](Part) under keys of their own. The package `shoal-release` defines the
+//! formats of the parts and of the [`Snapshot`].
 
-use std::time::Duration;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -12,80 +12,102 @@ use sha2::{Digest, Sha256};
 use crate::record::Key;
 use crate::time::WallTime;
 
+pub mod previous;
+
+/// The tag of [`Key::stack_part`].
+pub const STACK_PART_TAG: u8 = 7;
 /// The tag of [`Key::stack`].
-pub const STACK_TAG: u8 = 6;
-/// The tag of [`Key::release_plan`].
-pub const RELEASE_PLAN_TAG: u8 = 7;
+pub const STACK_TAG: u8 = 8;
 
-/// Upper bound on the releases in a [`StackRecord`]. The oldest are dropped.
-pub const RELEASES_MAX: usize = 10;
+/// Upper bound on a [`Part`] in bytes. A submission has two of them, and has to fit into one frame.
+pub const PART_BYTES_MAX: usize = 384 << 10;
 
-/// Time without a renewal after which the client that holds a stack's lock counts as dead.
-pub const LOCK_EXPIRY: Duration = Duration::from_secs(30);
+/// The status of the check path of each route that works, by the route's name.
+pub type RouteStatuses = BTreeMap<String, Option<u16>>;
 
-/// A value of [`crate::labels::table::LOCK_PHASE`]: a running release continues.
-pub const PHASE_BUILDING: &str = "building";
-/// A value of [`crate::labels::table::LOCK_PHASE`]: a running release pauses, so that the client's snapshot stays true.
-pub const PHASE_PLANNING: &str = "planning";
-/// A value of [`crate::labels::table::LOCK_PHASE`]: a running release is superseded, as the client changes services by itself.
-pub const PHASE_WRITING: &str = "writing";
+/// The compressed specs that belong to a [`StackRecord`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Part {
+    /// The plan of the running release, or of its undo.
+    Plan,
+    /// What a plain rollback restores: the services that the last deployment has changed, as they served before.
+    Rollback,
+    /// All services after the success of the revision with this number.
+    Revision(u64),
+}
 
 impl Key {
     /// Returns the key of a stack's record.
     pub fn stack(name: &str) -> Key {
-        key(STACK_TAG, name)
+        key(STACK_TAG, name, 0)
     }
 
-    /// Returns the key of the plan of a stack's running release.
-    pub fn release_plan(name: &str) -> Key {
-        key(RELEASE_PLAN_TAG, name)
+    /// Returns the key of a part of a stack's record.
+    pub fn stack_part(name: &str, part: Part) -> Key {
+        let number = match part {
+            Part::Plan => 0,
+            Part::Rollback => 1,
+            Part::Revision(revision) => 2 + u128::from(revision),
+        };
+        key(STACK_PART_TAG, name, number)
     }
 }
 
-fn key(tag: u8, stack: &str) -> Key {
+fn key(tag: u8, stack: &str, part: u128) -> Key {
     let hash = Sha256::digest(stack)[..16]
         .try_into()
         .expect("SHA-256 has 32 bytes");
     Key::Other {
         tag,
         about: u128::from_le_bytes(hash),
-        part: 0,
+        part,
     }
 }
 
-/// The releases of one stack.
+/// What the cluster knows about one stack, besides its services and their objects.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StackRecord {
     /// Name of the stack.
     pub name: String,
-    /// Name of the config with which clients lock the stack.
-    pub lock: String,
-    /// Index of the last write that has advanced a release. The next one has to name it.
+    /// Index of the last write that has changed what a client plans from. A submission has to name it.
     pub version: u64,
-    /// The last release.
-    pub current: ReleaseEntry,
-    /// Those before it, the oldest first.
-    pub earlier: Vec<ReleaseEntry>,
+    /// Index of the last step of a release. The next step has to name it.
+    pub last_step: u64,
+    /// The commands, in the order in which they began.
+    pub history: Vec<Entry>,
+    /// True while services may run a version that has not served. [`Part::Rollback`] then has the one that has.
+    pub is_unproven: bool,
+    /// The names of the services that releases have removed. Any other missing service was removed by a user.
+    pub pruned: BTreeSet<String>,
+    /// The routes that worked before the last release that has changed a service.
+    pub routes: RouteStatuses,
     /// The state of the last release.
     pub snapshot: Snapshot,
     /// What its client has reported about the data that it copies.
     pub copies: Copies,
 }
 
-/// One release of a stack.
+/// A record with its parts.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct StoredStack {
+    /// The record.
+    pub record: StackRecord,
+    /// The parts that exist.
+    pub parts: BTreeMap<Part, Vec<u8>>,
+}
+
+/// One command in the history of a stack. It is a release from its submission on.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ReleaseEntry {
-    /// A random number that its client has chosen. It is the token of its holds too.
-    pub id: u64,
-    /// Its number in the stack's history; 0 if it changes no service.
+pub struct Entry {
+    /// What its client has said about it.
+    pub request: Request,
+    /// Its number; 0 if the history does not list it, as when it changes no service.
     pub revision: u64,
-    /// `deploy` or `rollback`.
-    pub command: String,
-    /// Who has submitted it.
-    pub author: String,
-    /// True if its client has not waited for the result.
-    pub is_detached: bool,
-    /// Time of its submission.
+    /// Index of the write with which it began.
+    pub began: u64,
+    /// Index of the write that has submitted or abandoned it; 0 until then.
+    pub closed: u64,
+    /// Time at which it began.
     pub started: WallTime,
     /// Time at which its progress was last stored.
     pub updated: WallTime,
@@ -93,7 +115,51 @@ pub struct ReleaseEntry {
     pub progress: ReleaseProgress,
 }
 
-/// How far a release has come, in terms that every version can show.
+/// What a client says about its command. Source: shoal's own API, `POST /shoal/stacks/{name}/commands`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct Request {
+    /// A random number that identifies the command. It is the token of its holds too.
+    #[serde(rename = "ID")]
+    pub id: u64,
+    /// Which command it is.
+    pub command: Command,
+    /// The services that `--service` names; empty for the whole stack.
+    pub services: BTreeSet<String>,
+    /// Who runs it.
+    pub author: String,
+    /// The commit of the project's files; empty if there is none.
+    pub commit: String,
+    /// What it changes, in one line; empty if it changes no service, or is not submitted.
+    pub changes: String,
+    /// True if its client does not wait for the result.
+    pub is_detached: bool,
+}
+
+/// A command that changes a stack. Variants are appended and never reordered, because their position is stored.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Command {
+    /// `shoal stack deploy`.
+    #[default]
+    Deploy,
+    /// `shoal stack rollback`.
+    Rollback,
+    /// `shoal stack rm`.
+    Remove,
+}
+
+impl Command {
+    /// Returns the word that follows `shoal stack`.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Deploy => "deploy",
+            Self::Rollback => "rollback",
+            Self::Remove => "rm",
+        }
+    }
+}
+
+/// How far a release has come.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReleaseProgress {
     /// Its state.
@@ -110,7 +176,7 @@ pub struct ReleaseProgress {
     pub has_failed_route: bool,
 }
 
-/// The state of a release. Variants are appended and never reordered, because their position is part of the wire format.
+/// The state or the result of a command. Variants are appended and never reordered, because their position is stored.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ReleaseState {
@@ -127,12 +193,21 @@ pub enum ReleaseState {
     Failed,
     /// Another command has changed the stack before it had a result.
     Superseded,
+    /// Its client has submitted nothing so far. It may still build, or may have been killed.
+    Begun,
+    /// Its client has ended without a submission.
+    Abandoned,
 }
 
 impl ReleaseState {
-    /// Returns true if the release has no result yet.
+    /// Returns true for a release that has no result yet.
     pub fn is_active(self) -> bool {
         matches!(self, Self::Running | Self::Undoing)
+    }
+
+    /// Returns false for a command that has not changed anything.
+    pub fn is_submitted(self) -> bool {
+        !matches!(self, Self::Begun | Self::Abandoned)
     }
 
     /// Returns the name that users see.
@@ -144,6 +219,8 @@ impl ReleaseState {
             Self::Undone => "undone",
             Self::Failed => "failed",
             Self::Superseded => "superseded",
+            Self::Begun => "begun",
+            Self::Abandoned => "abandoned",
         }
     }
 }
@@ -172,15 +249,54 @@ pub struct Copies {
     pub error: String,
 }
 
-impl StackRecord {
-    /// Returns true if the last release has no result yet.
-    pub fn is_active(&self) -> bool {
-        self.current.progress.state.is_active()
+impl Entry {
+    /// Returns the index of its client's last write. The command with the highest one is the latest.
+    pub fn last_index(&self) -> u64 {
+        self.began.max(self.closed)
+    }
+}
+
+impl Request {
+    /// Names the command, as in `'shoal stack deploy' of ada on laptop`.
+    pub fn title(&self) -> String {
+        format!("'shoal stack {}' of {}", self.command.name(), self.author)
     }
 
-    /// Returns all releases, the oldest first.
-    pub fn releases(&self) -> impl DoubleEndedIterator<Item = &ReleaseEntry> {
-        self.earlier.iter().chain([&self.current])
+    /// Returns true if two commands are about at least one common service.
+    pub fn overlaps(&self, other: &Self) -> bool {
+        self.services.is_empty()
+            || other.services.is_empty()
+            || !self.services.is_disjoint(&other.services)
+    }
+}
+
+impl StackRecord {
+    /// Returns the highest index in the record.
+    pub fn last_index(&self) -> u64 {
+        let commands = self.history.iter().map(Entry::last_index);
+        commands
+            .chain([self.version, self.last_step])
+            .max()
+            .unwrap_or(0)
+    }
+
+    /// Returns the commands that were submitted.
+    pub fn releases(&self) -> impl Iterator<Item = &Entry> {
+        self.history
+            .iter()
+            .filter(|entry| entry.progress.state.is_submitted())
+    }
+
+    /// Returns the command that was submitted last.
+    pub fn last_release(&self) -> Option<&Entry> {
+        self.releases().max_by_key(|entry| entry.closed)
+    }
+
+    /// Returns the release that has no result yet. A submission ends the one before, so there is at most one.
+    pub fn running(&self) -> Option<&Entry> {
+        self.history
+            .iter()
+            .find(|entry| entry.progress.state.is_active())
     }
 }
 
@@ -191,41 +307,52 @@ mod tests {
 
     #[test]
     fn golden_bytes() {
+        let entry = Entry {
+            request: Request {
+                id: 3,
+                command: Command::Remove,
+                services: ["w".to_owned()].into(),
+                author: "a".to_owned(),
+                commit: "c".to_owned(),
+                changes: "h".to_owned(),
+                is_detached: true,
+            },
+            revision: 4,
+            began: 5,
+            closed: 6,
+            started: WallTime(7),
+            updated: WallTime(8),
+            progress: ReleaseProgress {
+                state: ReleaseState::Abandoned,
+                step: 9,
+                steps: 10,
+                wait: "t".to_owned(),
+                cause: "x".to_owned(),
+                has_failed_route: true,
+            },
+        };
         let record = StackRecord {
             name: "s".to_owned(),
-            lock: "l".to_owned(),
             version: 1,
-            current: ReleaseEntry {
-                id: 2,
-                revision: 3,
-                command: "c".to_owned(),
-                author: "a".to_owned(),
-                is_detached: true,
-                started: WallTime(4),
-                updated: WallTime(5),
-                progress: ReleaseProgress {
-                    state: ReleaseState::Superseded,
-                    step: 6,
-                    steps: 7,
-                    wait: "w".to_owned(),
-                    cause: "x".to_owned(),
-                    has_failed_route: true,
-                },
-            },
-            earlier: Vec::new(),
+            last_step: 2,
+            history: vec![entry],
+            is_unproven: true,
+            pruned: ["o".to_owned()].into(),
+            routes: [("u".to_owned(), Some(11))].into(),
             snapshot: Snapshot {
                 report: "r".to_owned(),
                 checkpoint: "p".to_owned(),
-                elapsed_ms: 8,
+                elapsed_ms: 12,
             },
             copies: Copies {
-                done: 9,
-                sequence: 10,
-                error: "e".to_owned(),
+                done: 13,
+                sequence: 14,
+                error: "y".to_owned(),
             },
         };
 
-        let want = b"\x01\x01s\x01l\x01\x02\x03\x01c\x01a\x01\x04\x05\x05\x06\x07\x01w\x01x\x01\x00\x01r\x01p\x08\x09\x0a\x01e";
+        let want = b"\x01\x01s\x01\x02\x01\x03\x02\x01\x01w\x01a\x01c\x01h\x01\x04\x05\x06\x07\x08\x07\x09\x0a\x01t\x01x\x01\
+                     \x01\x01\x01o\x01\x01u\x01\x0b\x01r\x01p\x0c\x0d\x0e\x01y";
         assert_eq!(codec::encode(&record).unwrap(), want);
         assert_eq!(codec::decode::<StackRecord>(want).unwrap(), record);
     }

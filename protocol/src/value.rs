@@ -14,7 +14,7 @@ use crate::peer::catalog::RequestNumber;
 use crate::peer::lease::{LeaseId, VoterSet};
 use crate::peer::lineage::Lineage;
 use crate::record::{Key, PROVISIONAL_TAG, Record};
-use crate::stack::{RELEASE_PLAN_TAG, STACK_TAG, StackRecord};
+use crate::stack::{STACK_PART_TAG, STACK_TAG, StackRecord, previous};
 use crate::time::WallTime;
 use crate::volume::{VOLUME_TAG, VolumeRecord};
 use crate::write::outcome::Written;
@@ -96,10 +96,12 @@ pub enum Value {
     Volume(VolumeRecord),
     /// What a node runs without a quorum, for [`Key::provisional`].
     Provisional(ProvisionalTasks),
-    /// The releases of a stack, for [`Key::stack`].
+    /// The record of a stack, for [`Key::stack`].
     Stack(StackRecord),
-    /// The encoded plan of a running release, for [`Key::release_plan`].
-    ReleasePlan(serde_bytes::ByteBuf),
+    /// A part of that record, for [`Key::stack_part`].
+    StackPart(serde_bytes::ByteBuf),
+    /// The releases of a stack as version 0.7 stores them, for [`previous::key`].
+    PreviousStack(previous::Record),
 }
 
 /// The reasons why a record's body cannot be used. The record itself is kept as it is.
@@ -167,9 +169,12 @@ impl Value {
             } => Self::Provisional(codec::decode_lenient(body)?),
             Key::Other { tag: STACK_TAG, .. } => Self::Stack(codec::decode(body)?),
             Key::Other {
-                tag: RELEASE_PLAN_TAG,
+                tag: previous::TAG, ..
+            } => Self::PreviousStack(codec::decode(body)?),
+            Key::Other {
+                tag: STACK_PART_TAG,
                 ..
-            } => Self::ReleasePlan(codec::decode(body)?),
+            } => Self::StackPart(codec::decode(body)?),
             Key::Other { tag, .. } => return Err(ValueError::Kind(*tag)),
         };
 
@@ -236,8 +241,9 @@ impl Value {
             Self::Provisional(_) => key.provisional_of().is_some(),
             Self::Tls(record) => record.key() == *key,
             Self::Stack(record) => Key::stack(&record.name) == *key,
-            Self::ReleasePlan(_) => {
-                matches!(key, Key::Other { tag, .. } if *tag == RELEASE_PLAN_TAG)
+            Self::PreviousStack(record) => previous::key(&record.name) == *key,
+            Self::StackPart(_) => {
+                matches!(key, Key::Other { tag, .. } if *tag == STACK_PART_TAG)
             }
         }
     }
@@ -265,7 +271,8 @@ impl Value {
             Self::Template(value) => codec::encode(value),
             Self::Tls(value) => codec::encode(value),
             Self::Stack(value) => codec::encode(value),
-            Self::ReleasePlan(value) => codec::encode(value),
+            Self::PreviousStack(value) => codec::encode(value),
+            Self::StackPart(value) => codec::encode(value),
             Self::Provisional(value) => codec::encode(value),
             Self::Volume(value) => codec::encode(value),
         }

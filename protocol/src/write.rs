@@ -9,6 +9,7 @@ use crate::level::Level;
 use crate::object::network::NetworkSpec;
 use crate::object::{FileSpec, Kind, Sealed};
 use crate::spec::{Availability, NodeSpec, ServiceSpec};
+use crate::stack::previous;
 use crate::time::WallTime;
 use crate::value::{Alerts, ClusterObject, Rebalance};
 use crate::volume::{VolumeChange, short_form};
@@ -207,12 +208,12 @@ pub enum Write {
         /// What happens to the holds.
         step: handover::HoldStep,
     },
-    /// Begins or advances the release of a stack.
-    Stack {
+    /// A write of version 0.7 about a release. It is refused.
+    PreviousStack {
         /// Name of the stack.
         name: String,
         /// The change of its record.
-        change: Box<stack::StackChange>,
+        change: Box<previous::Change>,
     },
     /// Starts a run of the job that sets DNS records, unless one is in progress.
     RunForDnsChallenge {
@@ -220,6 +221,13 @@ pub enum Write {
         id: ServiceId,
         /// The record to set.
         challenge: crate::credentials::tls::DnsChallenge,
+    },
+    /// Changes the record of a stack.
+    Stack {
+        /// Name of the stack.
+        name: String,
+        /// The change.
+        change: Box<stack::StackChange>,
     },
 }
 
@@ -251,6 +259,19 @@ impl Write {
                 spec,
                 ..
             } => NetworkSpec::parse(spec).map(drop),
+            Self::PreviousStack { .. } => {
+                return Err(WriteError::Invalid(previous::REFUSAL.to_owned()));
+            }
+            // Such a client would rewrite the history before it learns that its release is refused.
+            Self::CreateObject {
+                kind: Kind::Config,
+                spec,
+                ..
+            } if FileSpec::read(spec)
+                .is_ok_and(|spec| spec.labels.contains_key(previous::LOCK_LABEL)) =>
+            {
+                return Err(WriteError::Invalid(previous::REFUSAL.to_owned()));
+            }
             Self::CreateObject {
                 kind: kind @ (Kind::Secret | Kind::Config),
                 spec,
@@ -339,6 +360,7 @@ impl Write {
             | Self::RemoveObject { .. }
             | Self::UpdateStandbyVolumes { .. }
             | Self::UpdateVolumes { .. }
+            | Self::PreviousStack { .. }
             | Self::RaiseLevel { .. } => 0,
         }
     }

@@ -90,7 +90,7 @@ part seeds 'tool: simulated clusters with new seeds'
 run_seeds() {
   local simulator
   simulator=$(build_simulator)
-  for scenario in combined interruptions rivals storm cuts upgrades clocks operator; do
+  for scenario in combined interruptions stacks rivals storm cuts upgrades clocks operator; do
     stage "$scenario" "$simulator" "$(new_seed)" --scenario "$scenario" --seconds "$(share 7)"
   done
 }

@@ -1,5 +1,6 @@
 //! The listing of tasks for `service ps`, `node ps` and `stack ps`.
 
+use shoal_protocol::image::without_digest;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
@@ -223,10 +224,12 @@ pub(crate) fn slot_name(task: &Task) -> String {
 
 /// Returns an image reference without its digest if it has a tag.
 pub(crate) fn image_name(image: &str, no_trunc: bool) -> String {
-    match image.split_once('@') {
-        Some((tagged, _)) if !no_trunc && tagged.contains(':') => tagged.to_owned(),
-        _ => image.to_owned(),
+    if no_trunc {
+        image
+    } else {
+        without_digest(image)
     }
+    .to_owned()
 }
 
 fn error_text(task: &Task, no_trunc: bool) -> String {

@@ -17,7 +17,7 @@ pub(crate) fn with_releases(status: &StatusReport, width: usize, lines_max: usiz
     for release in &status.releases {
         let text =
             format!("{}: {}", release.title(), release.detail()).replace(char::is_control, " ");
-        let mark = if release.is(ReleaseState::Running) {
+        let mark = if release.state == ReleaseState::Running {
             RUNNING_MARK
         } else {
             " ! "

@@ -1,5 +1,6 @@
 //! What the API needs from its node: one trait for each part of the API, and [`Backend`] for all of them.
 
+use shoal_protocol::stack::StoredStack;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -255,7 +256,10 @@ pub trait ShoalBackend {
         service: Option<ServiceId>,
     ) -> Result<ServiceStates, ApiError>;
 
-    /// Returns the last releases of a stack.
+    /// Returns the record of a stack with its parts.
+    async fn stack(&self, name: String) -> Result<StoredStack, ApiError>;
+
+    /// Returns the history and the last releases of a stack.
     async fn stack_releases(&self, stack: String) -> Result<StackReleases, ApiError>;
 
     /// Returns a backup from which the cluster can be restored. Fails on workers.

@@ -6,7 +6,7 @@ use axum::routing::{get, post};
 use shoal_identity::BACKUP_BYTES_MAX;
 use shoal_release::PLAN_BYTES_MAX;
 
-use crate::swarm::services::{release, resolve_image, submission};
+use crate::swarm::services::{release, resolve_image};
 use crate::swarm::{nodes, secrets_configs};
 use crate::{Api, logs};
 
@@ -25,6 +25,7 @@ mod recovery;
 mod request_log;
 pub(crate) mod service_images;
 mod services;
+mod stacks;
 pub(crate) mod stats;
 mod status;
 mod upgrade;
@@ -45,19 +46,17 @@ pub(super) fn routes(api: &Api) -> Router<Api> {
             "/shoal/plan/nodes",
             post(plan::choose_nodes).layer(DefaultBodyLimit::max(plan::BODY_BYTES_MAX)),
         )
-        .route("/shoal/release", post(release::write))
-        .route("/shoal/release/hold", post(release::hold))
         .route("/shoal/release/state", get(release::state))
+        .route("/shoal/stacks/{name}", get(stacks::state))
+        .route("/shoal/stacks/{name}/commands", post(stacks::begin))
+        .route("/shoal/stacks/{name}/abandon", post(stacks::abandon))
         .route(
             "/shoal/stacks/{name}/releases",
-            get(submission::list)
-                .post(submission::submit)
+            get(stacks::list)
+                .post(stacks::submission::submit)
                 .layer(DefaultBodyLimit::max(PLAN_BYTES_MAX)),
         )
-        .route(
-            "/shoal/stacks/{name}/copies",
-            post(submission::report_copies),
-        )
+        .route("/shoal/stacks/{name}/copies", post(stacks::report_copies))
         .route("/shoal/routes", get(http_routes::list))
         .route("/shoal/routes/ca", get(http_routes::private_root))
         .route("/shoal/routes/check", post(http_routes::check))

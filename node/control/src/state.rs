@@ -4,5 +4,6 @@
 
 pub mod catalog;
 pub(crate) mod clock_skew;
+pub mod stacks;
 pub(crate) mod stale_state;
 pub mod store;

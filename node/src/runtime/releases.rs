@@ -3,6 +3,7 @@
 //! Each release has its own task, which observes its stack, checks its routes and performs what its [`Executor`] asks for.
 //! The task may end at any point, since the catalog has every step that has had an effect.
 
+use futures::stream::FuturesUnordered;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -67,11 +68,11 @@ pub(super) fn spawn(event_loop: LoopHandle, backend: Arc<NodeBackend>) {
                 task.abort();
             }
             for release in due {
-                tasks.entry(release).or_insert_with_key(|(stack, _)| {
+                tasks.entry(release).or_insert_with_key(|(stack, id)| {
                     let runner = Runner::new(event_loop.clone(), backend.clone(), stack.clone());
                     tokio::spawn(
                         runner
-                            .run()
+                            .run(*id)
                             .instrument(tracing::info_span!("release", stack)),
                     )
                 });
@@ -99,15 +100,16 @@ impl Runner {
     }
 
     /// Runs until the release has ended, or this node has lost the lease.
-    async fn run(self) {
+    async fn run(self, id: u64) {
         tokio::select! {
-            () = self.advance() => {}
+            () = self.advance(id) => {}
             never = self.check_routes() => match never {},
         }
     }
 
-    async fn advance(&self) {
+    async fn advance(&self, id: u64) {
         let mut executor = Executor::default();
+        let mut pulls = FuturesUnordered::new();
         loop {
             let stack = self.stack.clone();
             let observed = self.event_loop.read_control(move |control, now| {
@@ -116,21 +118,33 @@ impl Runner {
             let Ok(Some((observation, now))) = observed.await else {
                 return;
             };
+            // A successor gets a task of its own, with new checks.
+            if observation
+                .stack
+                .record
+                .running()
+                .is_none_or(|entry| entry.request.id != id)
+            {
+                return;
+            }
 
             let work = executor.step(&observation, &self.checks.lock(), now);
             *self.requests.lock() = executor.checks(&observation.states);
             match work {
                 Work::Write(write) => {
-                    let result = self.backend.write(write.clone()).await;
-                    executor.on_written(&write, &result);
+                    let result = self.backend.write(write).await;
+                    executor.on_written(&result);
                     match result {
                         // The release may wait for a check now.
                         Ok(_) => self.is_hurried.notify_one(),
                         Err(_) => sleep(POLL_INTERVAL).await,
                     }
                 }
-                Work::Pull(pulls) => executor.on_pulled(self.pull_all(&pulls).await),
-                Work::Wait => sleep(POLL_INTERVAL).await,
+                Work::Pull(images) => pulls.push(self.pull_all(images)),
+                Work::Wait => tokio::select! {
+                    Some(result) = pulls.next() => executor.on_pulled(result),
+                    () = sleep(POLL_INTERVAL) => {}
+                },
             }
         }
     }
@@ -154,11 +168,11 @@ impl Runner {
         checks.insert(name, check);
     }
 
-    async fn pull_all(&self, pulls: &[Pull]) -> Result<(), String> {
+    async fn pull_all(&self, pulls: Vec<Pull>) -> Result<(), String> {
         for Pull {
             service,
             is_required,
-        } in pulls
+        } in &pulls
         {
             let pulled = timeout(PULL_TIMEOUT, self.pull(service)).await;
             let pulled = pulled.unwrap_or_else(|_| Err(ApiError::unavailable("timed out")));

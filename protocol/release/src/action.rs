@@ -1,22 +1,30 @@
-//! The input and the output of [`crate::Release::step`].
+//! The input and the output of [`crate::Rollout::step`].
 
-use std::collections::BTreeMap;
+use shoal_protocol::stack::Copies;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 use shoal_protocol::docker_api::{DataCopy, ReleaseStatus, ServiceStates};
 
 use crate::failure::Cause;
-use crate::plan::{Need, Pull, Removal};
+use crate::need::Need;
+use crate::plan::{Obsolete, Removal};
 use crate::routes::Check;
 use crate::undo::Undo;
 use crate::write::ServiceWrite;
 
-/// What the driver has learned since the last step.
+/// What the executor has learned since the last step.
 #[derive(Debug, Clone, Copy)]
 pub struct Observed<'a> {
-    /// The services of the stack; `None` if the cluster did not respond.
-    pub states: Option<&'a ServiceStates>,
+    /// The services of the stack.
+    pub states: &'a ServiceStates,
+    /// The names of the services that releases have removed.
+    pub pruned: &'a BTreeSet<String>,
+    /// What the client of the release has copied.
+    pub copies: &'a Copies,
+    /// The result of pulling the plan's images, once there is one.
+    pub pulled: Option<&'a Result<(), String>>,
     /// The last check of each route, by the route's name.
     pub checks: &'a BTreeMap<String, Check>,
     /// The response to the last action, if that was an operation.
@@ -28,40 +36,38 @@ pub struct Observed<'a> {
 pub enum Response {
     /// It has succeeded.
     Done,
-    /// The service has changed since it was observed. Nothing was written.
-    Conflict,
     /// It was refused with this message, and will not happen.
     Refused(String),
-    /// The connection or the quorum was lost. It may still happen.
-    InDoubt,
+    /// It has met a conflict, or has got no response. The step is decided again. That is safe, because each write names the
+    /// step before it, so that at most one of them happens.
+    Retry,
 }
 
-/// What the driver does next.
+/// What a rollout asks for.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Action {
     /// Perform an operation, and report the response.
     Perform(Operation),
     /// Observe again shortly.
     Wait(Wait),
-    /// The release has failed for these causes, the first one first. Carry out the undo as a release of its own.
+    /// It has failed for these causes, the first one first. Carry out the undo as a rollout of its own.
     Undo(Vec<Cause>, Box<Undo>),
-    /// The release is over.
+    /// It is over.
     Finish(Outcome),
 }
 
-/// A request to the cluster. Each may be repeated.
+/// A change of the catalog.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Operation {
     /// Write the service of a step.
     Write(Box<ServiceWrite>),
     /// Hold the services with these IDs, which stops their tasks. The holds end with the write, or with the release.
     Stop(Vec<String>),
-    /// Copy data. The number counts the copies of the release from 0.
-    Copy(u64, DataCopy),
-    /// Have nodes pull images.
-    Pull(Vec<Pull>),
+
     /// Remove services.
     Remove(Vec<Removal>),
+    /// Remove secrets, configs and networks.
+    RemoveObjects(Vec<Obsolete>),
 }
 
 /// What a release waits for.
@@ -69,6 +75,12 @@ pub enum Operation {
 pub enum Wait {
     /// The cluster does not respond, or has no quorum. This time counts against nobody.
     Cluster,
+    /// The migration with this name, which an earlier release has started, still runs.
+    Migration(String),
+    /// The client copies data. The number counts the copies of the release from 0.
+    Copy(u64, DataCopy),
+    /// Nodes pull the images of the services that run no task now.
+    Pull,
     /// A service cannot be written yet.
     Dependency {
         /// Its name.
@@ -92,6 +104,12 @@ impl fmt::Display for Wait {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Cluster => f.write_str(ReleaseStatus::NO_QUORUM),
+            Self::Migration(name) => write!(
+                f,
+                "waiting for {name}, which an earlier deployment has started"
+            ),
+            Self::Copy(..) => f.write_str("waiting for its client to copy data"),
+            Self::Pull => f.write_str("waiting for nodes to pull images"),
             Self::Removal(name) => write!(f, "waiting to remove {name}"),
             Self::Stop(name) => write!(f, "waiting for {name} to stop"),
             Self::Dependency {
@@ -105,17 +123,14 @@ impl fmt::Display for Wait {
     }
 }
 
-/// The result of a release that is not undone.
+/// The result of a rollout that is not undone.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
     /// All services run their new version, and the routes work.
     Succeeded,
-    /// All services are written, and nobody has judged them.
-    Detached,
+
     /// It has failed for these causes, the first one first, and nothing can return.
     Failed(Vec<Cause>),
-    /// Somebody else has given the service with this name another version. An undo would overwrite that.
+    /// Somebody else has removed the service with this name, or has given it another version.
     Overtaken(String),
-    /// The cluster was out of reach for too long, which says nothing about the new version.
-    Unknown,
 }

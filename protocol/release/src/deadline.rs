@@ -11,7 +11,7 @@ use shoal_protocol::spec::{RestartCondition, STOP_GRACE_NANOS_DEFAULT, ServiceSp
 use shoal_protocol::{TaskState, Time};
 
 use crate::failure::Failure;
-use crate::plan::Intent;
+use crate::intent::Intent;
 use crate::slots::{SlotKey, Slots, is_done, is_running};
 
 /// Number of tasks that have to exit in one slot before it counts as a crash loop.
@@ -31,7 +31,7 @@ const WORK_MAX: Duration = Duration::from_hours(12);
 #[derive(Debug, Clone)]
 pub(crate) struct Limits {
     began: Time,
-    /// The time that earlier drivers have spent on the release.
+    /// The time that earlier executors have spent on the release.
     spent: Duration,
     timeout: Option<Duration>,
     crash_grace: Duration,
@@ -58,6 +58,11 @@ impl Limits {
             },
             last_activity: now,
         }
+    }
+
+    /// Returns true if the work of others, such as an earlier migration, has been waited for long enough.
+    pub(crate) fn is_work_overdue(&self, now: Time) -> bool {
+        self.elapsed(now) >= self.timeout.unwrap_or(WORK_MAX)
     }
 
     /// Returns the time that counts against the user's timeout.

@@ -6,7 +6,8 @@ use shoal_protocol::{TaskState, Time};
 
 use crate::deadline::{Deadline, Limits};
 use crate::failure::Failure;
-use crate::plan::{Intent, Need};
+use crate::intent::Intent;
+use crate::need::Need;
 use crate::slots::{Slots, is_done, is_given_up, is_running};
 use crate::status::{Status, of_failed_update, serves};
 

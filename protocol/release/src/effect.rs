@@ -1,14 +1,21 @@
 //! Translates the operations and the conclusion of a release into the effects of writes to the catalog.
 
 use shoal_protocol::ServiceId;
+use shoal_protocol::docker_api::ServiceStates;
 use shoal_protocol::id::InvalidId;
+use shoal_protocol::stack::{PART_BYTES_MAX, Part, StoredStack};
 use shoal_protocol::write::handover::{HoldStep, ServiceBatch, ServiceChange};
-use shoal_protocol::write::stack::{Cleanup, Effect};
+use shoal_protocol::write::stack::{Effect, End};
 
-use crate::action::Outcome;
-use crate::plan::{Change, Purpose, Removal};
+use crate::action::{Operation, Outcome};
+
+use crate::part;
+use crate::plan::StoredPlan;
+use crate::plan::{Change, Member, Purpose, Removal};
 use crate::report::Conclusion;
-use crate::submission::{StoredPlan, new_service_id};
+use crate::revision::SavedService;
+use crate::state::rebase;
+use crate::submission::new_service_id;
 use crate::write::{Context, Edit, ServiceWrite};
 
 /// A release with its current plan.
@@ -18,7 +25,51 @@ pub(crate) struct Effects<'a> {
 }
 
 impl Effects<'_> {
-    pub(crate) fn of_write(&self, write: &ServiceWrite) -> Result<Effect, InvalidId> {
+    pub(crate) fn of_operation(&self, operation: &Operation) -> Result<Effect, InvalidId> {
+        Ok(match operation {
+            Operation::Write(write) => self.of_write(write)?,
+            Operation::Stop(ids) => Effect::Hold(parse_ids(ids)?, HoldStep::Stop),
+            Operation::Remove(removals) => {
+                let ids = removals.iter().map(|removal| removal.id.parse());
+                Effect::Remove(ids.collect::<Result<_, _>>()?)
+            }
+            Operation::RemoveObjects(objects) => {
+                let ids = objects
+                    .iter()
+                    .map(|object| Ok((object.kind, object.id.parse()?)));
+                Effect::RemoveObjects(ids.collect::<Result<_, InvalidId>>()?)
+            }
+        })
+    }
+
+    pub(crate) fn of_conclusion(
+        &self,
+        conclusion: &Conclusion,
+        stack: &StoredStack,
+        states: &ServiceStates,
+    ) -> Effect {
+        let mut end = End {
+            fate: conclusion.record,
+            ..End::default()
+        };
+
+        let rebased = &self.stored.plan.rebased;
+        if !rebased.is_empty()
+            && let Some(bytes) = stack.parts.get(&Part::Rollback)
+            && let Ok(mut members) = part::decode::<Vec<Member>>(bytes)
+        {
+            rebase(&mut members, rebased);
+            end.rollback = Some(part::encode(&members));
+        }
+
+        if conclusion.outcome == Outcome::Succeeded {
+            let saved = Vec::from_iter(states.services.iter().map(SavedService::of));
+            end.revision = Some(part::encode(&saved)).filter(|bytes| bytes.len() <= PART_BYTES_MAX);
+        }
+        Effect::End(end)
+    }
+
+    fn of_write(&self, write: &ServiceWrite) -> Result<Effect, InvalidId> {
         let own = self.change(&write.edit)?;
         let mut batch = ServiceBatch {
             token: self.id,
@@ -59,41 +110,13 @@ impl Effects<'_> {
         Ok(Effect::Services(batch))
     }
 
-    pub(crate) fn of_stop(ids: &[String]) -> Result<Effect, InvalidId> {
-        Ok(Effect::Hold(parse_ids(ids)?, HoldStep::Stop))
-    }
-
-    pub(crate) fn of_removals(removals: &[Removal]) -> Result<Effect, InvalidId> {
-        Ok(Effect::Remove(
-            removals
-                .iter()
-                .map(|removal| removal.id.parse())
-                .collect::<Result<_, _>>()?,
-        ))
-    }
-
-    pub(crate) fn of_conclusion(&self, conclusion: &Conclusion) -> Effect {
-        let mut cleanup = Cleanup {
-            result: conclusion.label().map(str::to_owned),
-            record: conclusion.record,
-            ..Cleanup::default()
-        };
-        for (name, spec) in &self.stored.plan.rebased {
-            cleanup.rebased.push((name.clone(), spec.to_json()));
-        }
-        if conclusion.outcome == Outcome::Succeeded {
-            let files = self.stored.unused_files.iter();
-            let files = files.filter_map(|(kind, id)| Some((*kind, id.parse().ok()?)));
-            cleanup.unused_files = files.collect();
-        }
-        Effect::CleanUp(cleanup)
-    }
-
     fn change(&self, edit: &Edit) -> Result<ServiceChange, InvalidId> {
         let name = &edit.spec.name;
         // A service that returns keeps its login, which is at least as new as the one before.
         let login = match (self.stored.plan.purpose, &edit.target) {
-            (Purpose::Deployment | Purpose::Rollback, _) => self.stored.logins.get(name),
+            (Purpose::Deployment | Purpose::Rollback | Purpose::Removal, _) => {
+                self.stored.logins.get(name)
+            }
             (Purpose::Undo, None) => self.stored.restored_logins.get(name),
             (Purpose::Undo, Some(_)) => None,
         };

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use shoal_protocol::TaskState;
 use shoal_protocol::docker_api::{CompletedRollback, Unhealthy, UpdateMessage};
 
-use crate::plan::Need;
+use crate::need::Need;
 
 /// Upper bound on the length of a cause in one line.
 const SUMMARY_CHARS_MAX: usize = 300;
@@ -85,9 +85,6 @@ pub enum Failure {
         /// The state of a task that is late, and its remark.
         task: Option<(TaskState, String)>,
     },
-    /// The service no longer exists.
-    #[error("it was removed")]
-    Removed,
 }
 
 impl Failure {
@@ -189,6 +186,11 @@ pub enum Cause {
     /// The service with this name still runs, although another one has to take over its data or its ports.
     #[error("failed to stop {0} in time; see 'shoal service ps {0}'")]
     NotStopped(String),
+    /// The migration with this name, which an earlier release has started, has outlasted the limit of the wait for it.
+    #[error(
+        "{0}, which an earlier deployment has started, still runs; wait for it, or stop it with 'shoal service rm {0}'"
+    )]
+    Migrating(String),
     /// A write, a copy or a pull was refused with this message.
     #[error("{0}")]
     Refused(String),
@@ -209,6 +211,7 @@ impl Cause {
             Self::Service { .. }
             | Self::Dependency { .. }
             | Self::NotStopped(_)
+            | Self::Migrating(_)
             | Self::Refused(_) => {
                 let plain = self
                     .culprit()
@@ -236,7 +239,9 @@ impl Cause {
                 failure,
                 ..
             } => Some((name, failure)),
-            Self::Route { .. } | Self::NotStopped(_) | Self::Refused(_) => None,
+            Self::Route { .. } | Self::NotStopped(_) | Self::Migrating(_) | Self::Refused(_) => {
+                None
+            }
         }
     }
 }

@@ -1,8 +1,10 @@
-//! Carries out a handover of data, ports or routes, so that its driver may die at any step.
+//! Carries out a handover of data, ports or routes, so that its executor may die at any step.
 //!
 //! The former services are held and stopped, and their data is copied. One write then gives all services involved their
 //! new specs. Those whose turn comes later stay held until then.
 
+use shoal_protocol::stack::Copies;
+use shoal_protocol::write::handover::HOLD_EXPIRY;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -11,9 +13,10 @@ use shoal_protocol::docker_api::{ServiceState, TaskSummary};
 use shoal_protocol::spec::STOP_GRACE_NANOS_DEFAULT;
 use shoal_protocol::{TaskState, Time};
 
-use crate::action::Operation;
+use crate::action::{Operation, Wait};
 use crate::conflicts::stopped;
-use crate::plan::{Change, Plan, Step};
+use crate::failure::Cause;
+use crate::plan::{Change, Plan, Purpose, Step};
 use crate::slots::Services;
 use crate::write::{Context, Edit, Group, ServiceWrite};
 
@@ -28,10 +31,11 @@ pub(crate) struct Handovers {
     /// The time since which those are expected to stop.
     #[serde(skip)]
     stopping_since: Option<Time>,
-    /// Number of copies that are complete.
+    /// Number of copies that belong to earlier steps.
     copied: u64,
-    /// Those among them that belong to earlier steps.
-    copied_before: u64,
+    /// The number of the client's last report about the next copy, and the time of its arrival.
+    #[serde(skip)]
+    last_report: Option<(u64, Time)>,
     /// The names of the services that a group has written before their turn.
     deferred: BTreeSet<String>,
 }
@@ -39,10 +43,8 @@ pub(crate) struct Handovers {
 /// What has to happen before a step can be written.
 pub(crate) enum Preparation {
     Perform(Operation),
-    /// The service with this name still has a process.
-    Stopping(String),
-    /// It has had enough time to stop.
-    Overdue(String),
+    Wait(Wait),
+    Fail(Cause),
 }
 
 impl Handovers {
@@ -52,8 +54,14 @@ impl Handovers {
         plan: &Plan,
         position: usize,
         services: &Services<'_>,
+        copies: &Copies,
         now: Time,
     ) -> Option<Preparation> {
+        // Nothing stops for a copy that will not be made.
+        if !copies.error.is_empty() && plan.purpose != Purpose::Undo {
+            return Some(Preparation::Fail(Cause::Refused(copies.error.clone())));
+        }
+
         let group = self.group(plan, position);
         let former = Vec::from_iter(former_services(&group, services));
         if !self.is_held && !former.is_empty() {
@@ -66,16 +74,23 @@ impl Handovers {
             let limit = stop_limit(service, plan.timeout);
             let name = service.spec.name.clone();
             return Some(if now > *self.stopping_since.get_or_insert(now) + limit {
-                Preparation::Overdue(name)
+                Preparation::Fail(Cause::NotStopped(name))
             } else {
-                Preparation::Stopping(name)
+                Preparation::Wait(Wait::Stop(name))
             });
         }
 
-        let mut copies = group.iter().flat_map(|step| &step.handover.copies);
-        let next = copies.nth((self.copied - self.copied_before) as usize)?;
-        let copy = Operation::Copy(self.copied, next.clone());
-        Some(Preparation::Perform(copy))
+        let mut planned = group.iter().flat_map(|step| &step.handover.copies);
+        let next = planned.nth(copies.done.saturating_sub(self.copied) as usize)?;
+        self.last_report
+            .take_if(|(sequence, _)| *sequence != copies.sequence);
+        let (_, heard) = *self.last_report.get_or_insert((copies.sequence, now));
+        if now.since(heard) >= HOLD_EXPIRY {
+            let message =
+                "no data was migrated, as the client that copies it is gone; deploy again";
+            return Some(Preparation::Fail(Cause::Refused(message.to_owned())));
+        }
+        Some(Preparation::Wait(Wait::Copy(copies.done, next.clone())))
     }
 
     /// Returns what takes effect together with the write of the step at `position`.
@@ -113,20 +128,23 @@ impl Handovers {
     }
 
     /// Notes that an operation has succeeded.
-    pub(crate) fn on_done(&mut self, operation: &Operation) {
+    pub(crate) fn on_done(&mut self, plan: &Plan, operation: &Operation) {
         match operation {
             Operation::Stop(_) => self.is_held = true,
-            Operation::Copy(..) => self.copied += 1,
+
             Operation::Write(write) => {
+                for step in self.group(plan, write.step) {
+                    self.copied += step.handover.copies.len() as u64;
+                }
                 if let Context::Group(group) = &write.context {
                     let names = group.deferred.iter().map(|edit| edit.spec.name.clone());
                     self.deferred.extend(names);
                 }
                 self.is_held = false;
                 self.stopping_since = None;
-                self.copied_before = self.copied;
+                self.last_report = None;
             }
-            Operation::Pull(_) | Operation::Remove(_) => {}
+            Operation::Remove(_) | Operation::RemoveObjects(_) => {}
         }
     }
 
@@ -164,7 +182,7 @@ fn former_services<'a>(
 }
 
 /// Returns true if a task of a service has a process, or may still get one.
-pub fn is_stopping(service: &ServiceState) -> bool {
+fn is_stopping(service: &ServiceState) -> bool {
     service.tasks.iter().any(|task: &TaskSummary| {
         let has_started = matches!(task.state, TaskState::Starting | TaskState::Running);
         has_started || task.is_wanted() && task.state < TaskState::Starting
@@ -172,7 +190,7 @@ pub fn is_stopping(service: &ServiceState) -> bool {
 }
 
 /// Returns how long the tasks of a service may take to stop, given the user's `timeout`.
-pub fn stop_limit(service: &ServiceState, timeout: Option<Duration>) -> Duration {
+fn stop_limit(service: &ServiceState, timeout: Option<Duration>) -> Duration {
     let grace = service.spec.task_template.container_spec.stop_grace_period;
     let grace = Duration::from_nanos(grace.unwrap_or(STOP_GRACE_NANOS_DEFAULT));
     (grace + STOP_MARGIN).min(timeout.unwrap_or(Duration::MAX))

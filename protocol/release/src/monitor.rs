@@ -1,5 +1,6 @@
 //! Follows a changed service until it has converged, and afterwards for a crash.
 
+use shoal_protocol::spec::ServiceSpec;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -9,7 +10,8 @@ use shoal_protocol::value::UpdateState;
 use shoal_protocol::{TaskState, Time};
 
 use crate::failure::Failure;
-use crate::plan::{Intent, Step};
+use crate::intent::Intent;
+
 use crate::slots::{Slots, is_running};
 use crate::status::Status;
 
@@ -63,16 +65,16 @@ impl Monitor {
         }
     }
 
-    /// Returns the monitor of a step whose service is in this state before the write. Only a member of the release has
+    /// Returns the monitor of a step with this spec, whose service is in this state before the write. Only a member of the release has
     /// a version to compare with.
     pub(crate) fn of_step(
-        step: &Step,
+        spec: &ServiceSpec,
         intent: Intent,
         service: Option<&ServiceState>,
         is_member: bool,
     ) -> Self {
         let mut monitor = Self::new(intent);
-        let spec = &step.spec;
+
         let Some(service) = service.filter(|_| is_member && !spec.mode.is_job()) else {
             return monitor;
         };

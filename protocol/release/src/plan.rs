@@ -1,13 +1,18 @@
 //! What a release is meant to do. A plan does not change once the release has begun.
 
+use shoal_protocol::Kind;
+use shoal_protocol::spec::image_volumes::DATA_OF;
+use shoal_protocol::spec::schedule::Schedule;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use shoal_protocol::docker_api::{DataCopy, Service};
+use shoal_protocol::docker_api::DataCopy;
+use shoal_protocol::object::Sealed;
 use shoal_protocol::spec::ServiceSpec;
-use shoal_protocol::value::UpdateState;
+
+use crate::need::Need;
+use crate::written::Written;
 
 /// The services to write, and what the release is judged by.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -16,6 +21,8 @@ pub struct Plan {
     pub steps: Vec<Step>,
     /// The services that succeed or are undone together. Empty if a failure is not undone.
     pub members: Vec<Member>,
+    /// The services that a superseded release has written and not proven. Each has a step that keeps its spec.
+    pub inherited: BTreeMap<String, Written>,
     /// The routes that have to work.
     pub routes: RouteRules,
     /// The names of the secrets that only carry mounted files, such as code. They are no passwords.
@@ -24,31 +31,31 @@ pub struct Plan {
     pub pulls: Vec<Pull>,
     /// The services to remove: after a success or, in an undo, after the last write.
     pub pruned: Vec<Removal>,
+    /// The secrets, configs and networks to remove after those services.
+    pub obsolete: Vec<Obsolete>,
     /// What the release is.
     pub purpose: Purpose,
     /// True if updates skip their checks and their watch.
     pub skips_checks: bool,
-    /// True if the release ends with its last write.
-    pub is_detached: bool,
+
     /// The user's limit for all services to converge.
     pub timeout: Option<Duration>,
-    /// Total time for which the cluster may be out of reach; `None` if the driver is part of it.
-    pub outage_max: Option<Duration>,
+
     /// In an undo, the previous specs that have got a new password. A later undo or rollback has to return to these.
     pub rebased: BTreeMap<String, ServiceSpec>,
-    /// Written only.
-    #[serde(flatten, skip_deserializing)]
-    pub previous_release: PreviousReleaseFields,
 }
 
-/// The fields without which version 0.7 cannot read a plan. They are true in each cluster that it shares with this version.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct PreviousReleaseFields;
-
-impl Serialize for PreviousReleaseFields {
-    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_map([("has_holds", true), ("has_exclusion", true)])
-    }
+/// The plan of a running release, with all that its executor needs. It has no secret in the clear.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct StoredPlan {
+    /// The plan, with the specs as they are written.
+    pub plan: Plan,
+    /// The new login of each service that gets one; `None` removes its login.
+    pub logins: BTreeMap<String, Option<Sealed>>,
+    /// The logins of the services that an undo would create again.
+    pub restored_logins: BTreeMap<String, Option<Sealed>>,
+    /// During the undo of a rollback, the members of that rollback. The record has those of a deployment.
+    pub served: Vec<Member>,
 }
 
 /// The kind of a release.
@@ -59,7 +66,9 @@ pub enum Purpose {
     Deployment,
     /// `shoal stack rollback`.
     Rollback,
-    /// The undo of either.
+    /// `shoal stack rm`.
+    Removal,
+    /// The undo of a deployment or a rollback.
     Undo,
 }
 
@@ -75,6 +84,17 @@ pub struct Pull {
 /// A service to remove.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Removal {
+    /// Its name.
+    pub name: String,
+    /// Its identifier.
+    pub id: String,
+}
+
+/// A secret, config or network to remove.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Obsolete {
+    /// Its kind.
+    pub kind: Kind,
     /// Its name.
     pub name: String,
     /// Its identifier.
@@ -136,7 +156,7 @@ pub enum Change {
     /// There is no write.
     #[default]
     Keep,
-    /// The service keeps its spec, but the driver may have to send something, such as a new login.
+    /// The service keeps its spec, but may get a new login.
     Refresh,
     /// The service is created.
     Create,
@@ -167,31 +187,7 @@ pub struct Dependency {
     pub is_required: bool,
 }
 
-/// What a service needs of a dependency. It is displayed as a verb.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Need {
-    /// Its tasks have started.
-    Started,
-    /// Its tasks are healthy.
-    Healthy,
-    /// Its tasks have exited with 0.
-    Completed,
-    /// All its traffic goes to its new version, which may still be watched.
-    NewVersion,
-}
-
-impl fmt::Display for Need {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Started => "start",
-            Self::Healthy => "become healthy",
-            Self::Completed => "complete",
-            Self::NewVersion => "serve its new version",
-        })
-    }
-}
-
-/// A service that the release changes, or that an unfinished release before it has changed.
+/// A service that the release changes, or that has not proven itself since an earlier release changed it.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Member {
     /// Its name.
@@ -218,8 +214,21 @@ pub enum OnFailure {
     RanOnce,
     /// It has exchanged data, a port or a route with a service that stays.
     Linked,
-    /// Somebody else has given it another version.
+    /// Somebody else has removed it, or has given it another version.
     Overtaken,
+}
+
+impl OnFailure {
+    /// Returns what happens to a service whose file does not say.
+    pub fn by_default(spec: &ServiceSpec) -> Self {
+        if !spec.checks_readiness() && !matches!(Schedule::of(spec), Ok(Some(_))) {
+            Self::Configured
+        } else if spec.suits_default_guard() && !spec.labels.contains_key(DATA_OF) {
+            Self::ReturnIfStateless
+        } else {
+            Self::Stateful
+        }
+    }
 }
 
 /// Which routes have to work after a release.
@@ -238,50 +247,15 @@ pub struct RouteRules {
     pub warms_up: bool,
 }
 
-/// The change that was requested for a service.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Intent {
-    /// An update to a new spec, which fails by being rolled back.
-    Update,
-    /// A rollback to the previous spec.
-    Rollback,
-    /// No update, as when a service only gets other volumes. An earlier rollback is not its failure.
-    Unchanged,
-    /// A change that replaces no task, made while an update is paused. It stays paused, so tasks of two versions run.
-    WhilePaused,
-}
-
-impl Intent {
-    /// Returns the intent of writing `spec`. `service` is the state before the write.
-    pub fn of_write(spec: &ServiceSpec, service: &Service) -> Self {
-        if is_paused(service) && spec.has_same_tasks(&service.spec) {
-            Self::WhilePaused
-        } else {
-            Self::Update
-        }
-    }
-
-    /// Returns the intent of a command that gives a service other volumes, and so starts no update.
-    pub fn of_volume_change(service: &Service) -> Self {
-        if is_paused(service) {
-            Self::WhilePaused
-        } else {
-            Self::Unchanged
-        }
-    }
-}
-
-fn is_paused(service: &Service) -> bool {
-    matches!(
-        service.update_state(),
-        Some(UpdateState::Paused | UpdateState::RollbackPaused)
-    )
-}
-
 impl Plan {
     /// Returns the step of the service with this name.
     pub fn step(&self, name: &str) -> Option<&Step> {
         self.steps.iter().find(|step| step.spec.name == name)
+    }
+
+    /// Returns true if the service of a step gets a new version, from this release or from one that it has superseded.
+    pub(crate) fn is_changed(&self, step: &Step) -> bool {
+        step.change.has_new_spec() || self.inherited.contains_key(&step.spec.name)
     }
 
     /// Returns true if the failure of this service undoes the release.

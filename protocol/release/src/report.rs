@@ -4,15 +4,15 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use shoal_protocol::docker_api::DataCopy;
 use shoal_protocol::http::CheckResult;
 use shoal_protocol::stack::{ReleaseProgress, ReleaseState};
 use shoal_protocol::write::stack::RecordFate;
 
 use crate::action::{Outcome, Wait};
 use crate::failure::Cause;
+use crate::intent::Intent;
 use crate::monitor::Verdict;
-use crate::plan::{Change, Intent, Plan, Purpose};
+use crate::plan::{Change, Plan, Purpose};
 use crate::undo::{ReplacedSecret, Stay};
 
 /// The course of a release and of its undo.
@@ -80,14 +80,13 @@ pub struct Watched {
 /// Something that a release has begun to do, or has found.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Event {
-    /// A step waits for a dependency.
+    /// The release waits for a dependency, an earlier migration, or a copy of data.
     Waiting(Wait),
     /// A step is written although an optional dependency has failed.
     Ignoring(Cause),
     /// The service with this name is stopped for a handover.
     Stopping(String),
-    /// Data is copied. The number counts the copies from 0.
-    Copying(u64, DataCopy),
+
     /// A service is written.
     Writing {
         /// Its name.
@@ -113,8 +112,8 @@ pub enum Event {
 pub struct Diagnosis {
     /// Why it has failed, the first cause first.
     pub causes: Vec<Cause>,
-    /// For each step that was written, the index that its service and its new tasks got.
-    pub indices: Vec<Option<u64>>,
+    /// The index that each written service and its new tasks have got.
+    pub indices: BTreeMap<String, Option<u64>>,
     /// The last result of each route's check.
     pub routes: BTreeMap<String, CheckResult>,
     /// What its undo does; `None` if nothing can return.
@@ -139,7 +138,7 @@ pub struct Conclusion {
     pub outcome: Outcome,
     /// The result of its undo, if it had one. That has succeeded once the services have returned, even if a route fails.
     pub undo: Option<Outcome>,
-    /// What happens to the stack's rollback record.
+    /// What that means for the specs that a rollback restores.
     pub record: RecordFate,
     /// The last result of each route's check.
     pub routes: BTreeMap<String, CheckResult>,
@@ -185,20 +184,6 @@ impl Outline {
     }
 }
 
-impl Conclusion {
-    /// Returns the label for the history's entry, in the words of clients that read no report; `None` if it stays
-    /// unfinished. Such a client lets the state of the services overrule `failed`, but not `rejected`.
-    pub fn label(&self) -> Option<&'static str> {
-        match &self.outcome {
-            Outcome::Succeeded => Some("succeeded"),
-            Outcome::Detached => Some("detached"),
-            Outcome::Failed(causes) if has_failed_route(causes) => Some("unhealthy"),
-            Outcome::Failed(_) | Outcome::Unknown => Some("rejected"),
-            Outcome::Overtaken(_) => None,
-        }
-    }
-}
-
 impl Report {
     /// Returns what was known when the release failed, if it has.
     pub fn diagnosis(&self) -> Option<&Diagnosis> {
@@ -220,19 +205,16 @@ impl Report {
         let state = match ending.map(|end| (&end.outcome, end.undo.as_ref())) {
             None if causes.is_empty() => ReleaseState::Running,
             None => ReleaseState::Undoing,
-            Some((Outcome::Succeeded | Outcome::Detached, _)) => ReleaseState::Succeeded,
+            Some((Outcome::Succeeded, _)) => ReleaseState::Succeeded,
             Some((Outcome::Failed(_), Some(Outcome::Succeeded))) => ReleaseState::Undone,
             Some((Outcome::Failed(_), Some(_))) => {
                 cause += "; its undo has not succeeded";
                 ReleaseState::Failed
             }
             Some((Outcome::Failed(_), None)) => ReleaseState::Failed,
-            Some((Outcome::Unknown, _)) => {
-                cause = "the cluster has not accepted its writes".to_owned();
-                ReleaseState::Failed
-            }
+
             Some((Outcome::Overtaken(name), _)) => {
-                cause = format!("another command has changed {name}");
+                cause = format!("another command has changed or removed {name}");
                 ReleaseState::Superseded
             }
         };

@@ -6,7 +6,8 @@ use shoal_protocol::spec::ServiceSpec;
 use shoal_protocol::value::UpdateState;
 
 use crate::conflicts::Deployed;
-use crate::plan::{Change, Dependency, Need, Removal, Step};
+use crate::need::Need;
+use crate::plan::{Change, Dependency, Removal, Step};
 
 /// Returns the steps and the removals that give each service its spec: the last one first, but stateful services before
 /// all others.

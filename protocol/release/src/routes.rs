@@ -13,7 +13,8 @@ use shoal_protocol::spec::{STOP_GRACE_NANOS_DEFAULT, ServiceSpec};
 
 use crate::deadline::GRACE_FOR_NODE;
 use crate::failure::Cause;
-use crate::plan::{Intent, RouteRules};
+use crate::intent::Intent;
+use crate::plan::RouteRules;
 use crate::slots::{Services, Slots, is_running};
 
 /// Time for which a route may fail, as an application may listen before it can respond.

@@ -6,7 +6,7 @@ use shoal_protocol::TaskState;
 use shoal_protocol::docker_api::{Blocker, ServiceState, TaskSummary};
 use shoal_protocol::spec::{ModeKind, RestartCondition};
 
-use crate::plan::Intent;
+use crate::intent::Intent;
 
 /// The observed services by name.
 pub(crate) type Services<'a> = BTreeMap<&'a str, &'a ServiceState>;

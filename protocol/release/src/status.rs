@@ -6,7 +6,7 @@ use shoal_protocol::spec::ModeKind;
 use shoal_protocol::value::UpdateState;
 
 use crate::failure::Failure;
-use crate::plan::Intent;
+use crate::intent::Intent;
 use crate::slots::{Slots, is_done, is_given_up, is_running};
 
 /// The state of a changed service.

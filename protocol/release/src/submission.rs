@@ -1,85 +1,87 @@
-//! A release that a client hands to the cluster, and the form in which its plan is stored.
+//! A release that a client hands to the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{Read, Write};
 
-use flate2::Compression;
-use flate2::read::ZlibDecoder;
-use flate2::write::ZlibEncoder;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
-use shoal_protocol::object::Sealed;
-use shoal_protocol::{Kind, ServiceId};
 
-use crate::plan::Plan;
+use shoal_protocol::stack::{PART_BYTES_MAX, Request, RouteStatuses};
+use shoal_protocol::write::stack::{StackChange, Submit};
+use shoal_protocol::{ServiceId, Time};
 
-/// Upper bound on the JSON of a plan in bytes, and so on the body of a [`Submission`].
-pub const PLAN_BYTES_MAX: usize = 8 << 20;
-/// Upper bound on a compressed plan in bytes. It is half a record, so that the plan of the undo fits too.
-pub const STORED_BYTES_MAX: usize = 256 << 10;
+use crate::part;
+use crate::plan::{Member, Plan, StoredPlan};
+use crate::release::Release;
+
+/// Upper bound on the services of a plan. The record has a few lines of state for each.
+pub const SERVICES_MAX: usize = 500;
 
 /// The body of `POST /shoal/stacks/{name}/releases`. The response is that of a service's creation.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct Submission {
-    /// A random number that identifies the release.
-    #[serde(rename = "ID")]
-    pub id: u64,
-    /// The identifier of the config with which the client has locked the stack.
-    pub lock: String,
-    /// The number of its entry in the stack's history; 0 if it has none.
-    pub revision: u64,
-    /// Who submits it.
-    pub author: String,
-    /// True if the client does not wait for the result.
-    pub is_detached: bool,
+    /// The version of the stack's record from which the plan was made.
+    pub version: u64,
+    /// The command.
+    pub request: Request,
     /// The plan. Its networks, secrets, configs and volumes exist already.
     pub plan: Plan,
+    /// What a rollback restores from now on; `None` leaves that as it is.
+    pub rollback: Option<Vec<Member>>,
+    /// True if a later release that fails has to return to those specs, until this one has a good result.
+    pub is_unproven: bool,
+    /// The routes that worked before the release.
+    pub routes: RouteStatuses,
     /// A value of the header `X-Registry-Auth` for each service that gets a login.
     pub logins: BTreeMap<String, String>,
     /// The names of the services whose tag has to be resolved again.
     pub new_images: BTreeSet<String>,
-    /// The secrets and configs to remove after a success, by their identifiers.
-    pub unused_files: Vec<(Kind, String)>,
 }
 
-/// The plan of a running release, with all that its driver needs. It has no secret in the clear.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct StoredPlan {
-    /// The plan, with the specs as they are written.
-    pub plan: Plan,
-    /// The new login of each service that gets one; `None` removes its login.
-    pub logins: BTreeMap<String, Option<Sealed>>,
-    /// The logins of the services that an undo would create again.
-    pub restored_logins: BTreeMap<String, Option<Sealed>>,
-    /// As in [`Submission`].
-    pub unused_files: Vec<(Kind, String)>,
+/// A plan exceeds a limit. Nothing was submitted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum TooLarge {
+    /// It has this many services.
+    #[error("this release has {0} services, and the limit is {SERVICES_MAX}; split the stack")]
+    Services(usize),
+    /// It has this many bytes after compression.
+    #[error(
+        "the specs of this release have {} KiB after compression, and the limit is {} KiB; move large values into configs, \
+         or deploy some services at a time with --service",
+        .0.div_ceil(1024),
+        PART_BYTES_MAX / 1024
+    )]
+    Bytes(usize),
 }
 
-/// A stored release cannot be continued, since one of its parts is damaged or has a later format.
-#[derive(Debug, thiserror::Error)]
-#[error("failed to read the stored release: {0}")]
-pub struct FormatError(#[from] serde_json::Error);
+impl Submission {
+    /// Returns the change that begins this release. `stored` has the specs as they are written, and the sealed logins.
+    pub fn into_change(self, stored: &StoredPlan) -> Result<StackChange, TooLarge> {
+        let services = stored.plan.steps.len();
+        if services > SERVICES_MAX {
+            return Err(TooLarge::Services(services));
+        }
 
-impl StoredPlan {
-    /// Returns the compressed JSON. A plan has each spec up to three times, so that is far smaller.
-    pub fn encode(&self) -> Vec<u8> {
-        let mut encoder = ZlibEncoder::new(Vec::new(), Compression::fast());
-        encoder
-            .write_all(to_json(self).as_bytes())
-            .and_then(|()| encoder.finish())
-            .expect("writing to memory does not fail")
-    }
+        let plan = part::encode(stored);
+        let rollback = self.rollback.as_ref().map(part::encode);
+        let bytes = plan.len().max(rollback.as_ref().map_or(0, Vec::len));
+        if bytes > PART_BYTES_MAX {
+            return Err(TooLarge::Bytes(bytes));
+        }
 
-    /// Reads what [`Self::encode`] has returned.
-    pub fn decode(bytes: &[u8]) -> Result<Self, FormatError> {
-        let mut json = Vec::new();
-        // Resolved images and logins make a plan larger than its submission.
-        let mut decoder = ZlibDecoder::new(bytes).take(2 * PLAN_BYTES_MAX as u64);
-        decoder
-            .read_to_end(&mut json)
-            .map_err(serde_json::Error::io)?;
-        Ok(serde_json::from_slice(&json)?)
+        let release = Release::new(stored.plan.clone(), Time::default());
+        Ok(StackChange::Submit(Submit {
+            version: self.version,
+            request: self.request,
+            progress: release
+                .report()
+                .progress("waiting for the cluster to begin".to_owned()),
+            snapshot: release.snapshot(),
+            plan,
+            rollback,
+            is_unproven: self.is_unproven,
+            routes: self.routes,
+        }))
     }
 }
 
@@ -92,8 +94,4 @@ pub fn new_service_id(release: u64, name: &str) -> ServiceId {
         .try_into()
         .expect("SHA-256 has 32 bytes");
     ServiceId(u128::from_le_bytes(bytes))
-}
-
-pub(crate) fn to_json(value: &impl Serialize) -> String {
-    serde_json::to_string(value).expect("the parts of a release have only strings as keys")
 }

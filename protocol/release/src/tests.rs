@@ -1,7 +1,8 @@
 //! Runs releases against services whose states the tests set by hand.
 
+use shoal_protocol::stack::Copies;
 use std::assert_matches;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde_json::{Value, json};
@@ -14,6 +15,8 @@ use crate::*;
 
 mod dependencies;
 mod executor;
+mod format;
+mod phases;
 mod routes;
 mod services;
 mod undo;
@@ -77,9 +80,12 @@ fn task(id: &str, state: TaskState) -> TaskSummary {
 /// A cluster that accepts every write, and starts nothing by itself.
 struct World {
     plan: Plan,
-    release: Option<Release>,
+    rollout: Option<Rollout>,
     states: ServiceStates,
-    is_reachable: bool,
+    /// The services that the release has removed.
+    pruned: BTreeSet<String>,
+    copies: Copies,
+    pulled: Option<Result<(), String>>,
     /// What each check of the site shows.
     route: CheckOutcome,
     response: Option<Response>,
@@ -107,18 +113,20 @@ impl World {
 
         let mut plan = Plan {
             steps: steps.collect(),
-            outage_max: Some(Duration::from_mins(5)),
+
             ..Plan::default()
         };
         plan.routes.worked.insert(SITE.to_owned());
         Self {
             plan,
-            release: None,
+            rollout: None,
             states: ServiceStates {
                 has_quorum: true,
                 services: services.collect(),
             },
-            is_reachable: true,
+            pruned: BTreeSet::new(),
+            copies: Copies::default(),
+            pulled: None,
             route: CheckOutcome::Passed,
             response: None,
             written: Vec::new(),
@@ -179,9 +187,9 @@ impl World {
     /// Lets a second pass, and returns the next action without performing it.
     fn step(&mut self) -> Action {
         self.now = self.now + Duration::from_secs(1);
-        let release = self
-            .release
-            .get_or_insert_with(|| Release::new(self.plan.clone(), self.now));
+        let rollout = self
+            .rollout
+            .get_or_insert_with(|| Rollout::new(self.plan.clone(), self.now));
         let check = Check {
             began: self.now,
             outcome: self.route,
@@ -189,11 +197,14 @@ impl World {
         };
         let response = self.response.take();
         let observed = Observed {
-            states: self.is_reachable.then_some(&self.states),
+            states: &self.states,
+            pruned: &self.pruned,
+            copies: &self.copies,
+            pulled: self.pulled.as_ref(),
             checks: &BTreeMap::from([(SITE.to_owned(), check)]),
             response: response.as_ref(),
         };
-        release.step(observed, self.now)
+        rollout.step(observed, self.now)
     }
 
     fn write(&mut self, write: &ServiceWrite) {

@@ -41,7 +41,7 @@ pub enum Stay {
     RanOnce,
     /// It has exchanged data, a port or a route with a service that stays.
     Linked,
-    /// Somebody else has given it another version.
+    /// Somebody else has removed it, or has given it another version.
     Overtaken,
 }
 
@@ -52,7 +52,7 @@ impl fmt::Display for Stay {
             Self::Configured => "its update settings do not ask for a rollback",
             Self::RanOnce => "its work cannot be undone",
             Self::Linked => "it has exchanged data, a port or a route with a service that stays",
-            Self::Overtaken => "another update has changed it since",
+            Self::Overtaken => "another command has changed or removed it since",
         })
     }
 }
@@ -249,12 +249,12 @@ impl Undo {
                 ..self.routes.clone()
             },
             sent_files: failed.sent_files.clone(),
-            pulls: Vec::new(),
+
             purpose: Purpose::Undo,
             // The previous version has passed its checks before.
             skips_checks: true,
             rebased: self.rebased.clone(),
-            ..*failed
+            ..Plan::default()
         }
     }
 

@@ -7,10 +7,11 @@ use shoal_protocol::spec::ServiceSpec;
 use shoal_protocol::value::UpdateState;
 
 use crate::failure::Cause;
-use crate::plan::{Change, Intent, Removal, Step};
+use crate::intent::Intent;
+use crate::plan::{Change, Removal, Step};
 use crate::version::{is_same_version, replicas};
 
-/// A write that the driver has to make.
+/// A write that the executor has to make.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ServiceWrite {
     /// The position of its step in the plan.
@@ -21,8 +22,6 @@ pub struct ServiceWrite {
     pub context: Context,
     /// The failures of optional dependencies, despite which it is written.
     pub ignored: Vec<Cause>,
-    /// True if the service has the new spec already, as after a handover, so that its index may stay.
-    pub(crate) is_visible: bool,
 }
 
 /// The change of one service.
@@ -79,7 +78,6 @@ impl ServiceWrite {
             },
             context: Context::Alone,
             ignored: Vec::new(),
-            is_visible: !step.change.has_new_spec(),
         };
         let (Some((planned, before)), Some(service)) = (&step.before, service) else {
             return write;
@@ -87,14 +85,14 @@ impl ServiceWrite {
 
         let edit = &mut write.edit;
         edit.target = Some((service.id.clone(), service.index));
-        write.is_visible |= service.index != *planned && is_applied(&step.spec, service);
+
         if let Some(replicated) = &mut edit.spec.mode.replicated
             && replicas(&service.spec) != replicas(before)
         {
             replicated.replicas = replicas(&service.spec).or(replicated.replicas);
         }
         if edit.change == Change::Rollback && service.index != *planned {
-            edit.change = if write.is_visible {
+            edit.change = if is_applied(&step.spec, service) {
                 Change::Keep
             } else {
                 Change::Update
@@ -115,20 +113,13 @@ impl ServiceWrite {
             Change::Rollback => Intent::Rollback,
         }
     }
-
-    /// Returns true if a service shows that this write has happened, although its response was lost.
-    pub(crate) fn has_happened(&self, step: &Step, service: &ServiceState) -> bool {
-        // The cluster may have rolled it back already.
-        Some(service.index) > self.edit.index()
-            && (is_applied(&step.spec, service) || is_rolled_back(service))
-    }
 }
 
-/// Returns true if somebody else has given the service of a step another version than the plan expects, or has removed it
-/// before its write. Scaling is no such change, and neither is the cluster's own rollback.
+/// Returns true if somebody else has removed the service of a step, or has given it another version than the plan expects.
+/// Scaling is no such change, and neither is the cluster's own rollback.
 pub(crate) fn is_overtaken(step: &Step, is_written: bool, service: Option<&ServiceState>) -> bool {
     let Some(service) = service else {
-        return step.before.is_some() && !(is_written && step.change.has_new_spec());
+        return step.before.is_some() || is_written;
     };
 
     let is_as_before = step.before.as_ref().is_some_and(|(index, before)| {

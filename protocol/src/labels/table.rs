@@ -105,41 +105,6 @@ pub const MIGRATION: Label = internal(
     "another service waits for it to complete, so its task is neither moved nor started again",
 );
 
-/// Marks the lock of a stack that a newer command may take.
-pub const LOCK_WAITS_FOR: Label = internal(
-    "shoal.stack.waits-for",
-    Place::File,
-    "on the lock of a stack: its holder only waits for these services",
-);
-
-/// Marks the lock of a stack that a newer command has taken.
-pub const LOCK_SUPERSEDED: Label = internal(
-    "shoal.stack.superseded",
-    Place::File,
-    "on the lock of a stack: a newer command is taking it",
-);
-
-/// Says what the holder of a lock means for a running release. See [`crate::stack::PHASE_BUILDING`].
-pub const LOCK_PHASE: Label = internal(
-    "shoal.stack.phase",
-    Place::File,
-    "on the lock of a stack: its holder is `building`, `planning` or `writing`",
-);
-
-/// Has the result of the last entry in a stack's history.
-pub const RESULT: Label = internal(
-    "shoal.stack.result",
-    Place::File,
-    "the result of the command of that entry",
-);
-
-/// Marks a rollback record whose deployment has not succeeded.
-pub const UNFINISHED: Label = internal(
-    "shoal.stack.unfinished",
-    Place::File,
-    "the deployment of that record has not succeeded",
-);
-
 /// Marks a secret that was made from a mounted file.
 pub const SOURCE: Label = internal(
     "shoal.stack.source",
@@ -152,34 +117,6 @@ pub const VERSION_OF: Label = internal(
     "shoal.stack.version-of",
     Place::File,
     "the name of which it is a version",
-);
-
-/// Marks the config with a stack's rollback record.
-pub const ROLLBACK: Label = internal(
-    "shoal.stack.rollback",
-    Place::File,
-    "the number of a stack's rollback record",
-);
-
-/// Marks the config with a stack's history.
-pub const HISTORY: Label = internal(
-    "shoal.stack.history",
-    Place::File,
-    "the number of the last entry in a stack's history",
-);
-
-/// Marks the config with an earlier revision of a stack.
-pub const REVISION: Label = internal(
-    "shoal.stack.revision",
-    Place::File,
-    "the revision of a stack whose specs it holds",
-);
-
-/// Marks a rollback record that the next rollback leaves alone.
-pub const REFUSED: Label = internal(
-    "shoal.stack.refused",
-    Place::File,
-    "on a rollback record: the deployment after it has failed before it changed a service",
 );
 
 /// See [`crate::spec::standby`].
@@ -249,13 +186,6 @@ pub const REBALANCE: Label = service(
     "shoal.rebalance",
     Choice(&["auto", "off"]),
     "whether its replicas are [rebalanced](operations.md#rebalance-replicas) automatically",
-);
-
-/// The label of a stack's lock.
-pub const LOCKED_BY: Label = internal(
-    "shoal.stack.locked-by",
-    Place::File,
-    "the command that holds a stack's lock",
 );
 
 /// All labels, in the order of the reference page.
@@ -433,16 +363,6 @@ pub const ALL: &[Label] = &[
         "the archive of which it is a part; the volumes that get its files have it too",
     ),
     VERSION_OF,
-    ROLLBACK,
-    UNFINISHED,
-    HISTORY,
-    RESULT,
-    REVISION,
-    LOCKED_BY,
-    LOCK_WAITS_FOR,
-    LOCK_SUPERSEDED,
-    LOCK_PHASE,
-    REFUSED,
 ];
 
 const fn row(name: &'static str, place: Place, value: ValueType, meaning: &'static str) -> Label {

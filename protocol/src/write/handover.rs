@@ -1,5 +1,4 @@
-//! The writes by which a deployment hands data, ports and routes from one service to another, so that its client may die
-//! at any step.
+//! The writes by which a release hands data, ports and routes from one service to another.
 
 use std::time::Duration;
 

@@ -1,27 +1,26 @@
-//! The writes that begin and advance the release of a stack.
+//! The writes that change the record of a stack.
 
 use serde::{Deserialize, Serialize};
 
 use super::handover::{HoldStep, ServiceBatch};
 use super::{CredentialsChange, Write};
-use crate::stack::{Copies, ReleaseEntry, ReleaseProgress, Snapshot};
+use crate::stack::{Copies, ReleaseProgress, Request, RouteStatuses, Snapshot};
 use crate::{Kind, ObjectId, ServiceId};
 
 /// A change of a stack's record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StackChange {
-    /// Begins a release, which supersedes a running one, and removes its client's lock.
-    Submit {
-        /// Identifier of that lock. Nothing is written unless the client still has it.
-        lock: ObjectId,
-        /// The release. It gets its times from the write.
-        entry: ReleaseEntry,
-        /// Its state before the first step.
-        snapshot: Snapshot,
-        /// Its encoded plan.
-        #[serde(with = "serde_bytes")]
-        plan: Vec<u8>,
+    /// Adds a command to the history. That has no other effect.
+    Begin(Request),
+    /// Notes that a command has ended without a submission.
+    Abandon {
+        /// Identifier of the command.
+        id: u64,
+        /// Why it has ended.
+        cause: String,
     },
+    /// Begins a release, which supersedes a running one.
+    Submit(Submit),
     /// Stores the next step of the running release, together with its effect.
     Advance(Advance),
     /// Stores what the client of a release has copied.
@@ -31,18 +30,40 @@ pub enum StackChange {
         /// The report.
         copies: Copies,
     },
+    /// Replaces what earlier versions have stored about the stack with a record.
+    Migrate,
     /// Removes the record of a stack that no longer exists.
-    Forget {
-        /// The version of the record that the caller read.
-        version: u64,
-    },
+    Forget,
+}
+
+/// The first write of a release.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Submit {
+    /// The version of the record from which the plan was made.
+    pub version: u64,
+    /// The command.
+    pub request: Request,
+    /// Its progress before the first step.
+    pub progress: ReleaseProgress,
+    /// Its state before the first step.
+    pub snapshot: Snapshot,
+    /// Its encoded plan.
+    #[serde(with = "serde_bytes")]
+    pub plan: Vec<u8>,
+    /// What a rollback restores from now on; `None` leaves that as it is.
+    #[serde(with = "serde_bytes")]
+    pub rollback: Option<Vec<u8>>,
+    /// True if the stack is unproven from now on.
+    pub is_unproven: bool,
+    /// The routes that worked before the release.
+    pub routes: RouteStatuses,
 }
 
 /// One step of a release.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Advance {
-    /// The version of the record that the caller read.
-    pub version: u64,
+    /// The last step of the record that the caller read.
+    pub last_step: u64,
     /// The progress after the effect.
     pub progress: ReleaseProgress,
     /// The state after the effect.
@@ -72,32 +93,34 @@ pub enum Effect {
     Remove(Vec<ServiceId>),
     /// The release's holds on these services begin or end.
     Hold(Vec<ServiceId>, HoldStep),
+    /// These secrets, configs and networks are removed, unless something still needs them.
+    RemoveObjects(Vec<(Kind, ObjectId)>),
     /// The release is over.
-    CleanUp(Cleanup),
+    End(End),
 }
 
-/// What the end of a release changes in the configs that clients read.
+/// What the end of a release changes in the record.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Cleanup {
-    /// The result for its entry in the history; `None` leaves that unfinished.
-    pub result: Option<String>,
-    /// What happens to the rollback record.
-    pub record: RecordFate,
-    /// The services whose spec in that record is replaced, each with the JSON of the new one.
-    pub rebased: Vec<(String, String)>,
-    /// The secrets and configs to remove, unless a service uses them or can roll back to them.
-    pub unused_files: Vec<(Kind, ObjectId)>,
+pub struct End {
+    /// What happens to the specs for a rollback.
+    pub fate: RecordFate,
+    /// Those specs again, if an undo has given some of them a new password.
+    #[serde(with = "serde_bytes")]
+    pub rollback: Option<Vec<u8>>,
+    /// The specs of all services after a success.
+    #[serde(with = "serde_bytes")]
+    pub revision: Option<Vec<u8>>,
 }
 
-/// What happens to the rollback record of a stack when a release ends.
+/// What the end of a release means for the specs that a rollback restores.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RecordFate {
-    /// It stays as it is. The next deployment adds to an unfinished one.
+    /// They stay. While the stack is unproven, the next deployment adds to them.
     #[default]
     Keep,
-    /// It is no longer unfinished, since the stack runs a version that has served.
+    /// They stay, and the stack is proven, since it runs a version that has served.
     Finish,
-    /// A rollback has used it up.
+    /// A rollback has used them up.
     Remove,
 }
 
@@ -105,7 +128,7 @@ impl Effect {
     /// Returns the write that has this effect alone, if there is one. `token` identifies the release.
     pub fn to_write(&self, token: u64) -> Option<Write> {
         match self {
-            Self::None | Self::Remove(_) | Self::CleanUp(_) => None,
+            Self::None | Self::Remove(_) | Self::RemoveObjects(_) | Self::End(_) => None,
             Self::Services(batch) => Some(match &batch.changes[..] {
                 [change] if batch.held.is_empty() && !batch.skips_checks => change.to_write(),
                 _ => Write::ServiceBatch(Box::new(batch.clone())),

@@ -28,9 +28,11 @@ mod ingress;
 pub(crate) mod interruptions;
 mod migrations;
 mod oracle;
-mod plans;
+
 mod releases;
+mod snapshot;
 mod stack;
+pub(crate) mod team;
 mod user;
 mod visitors;
 

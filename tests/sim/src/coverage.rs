@@ -71,6 +71,19 @@ pub enum Situation {
     OldPasswordRestored,
     ReleaseWithFault,
     ReleaseWithoutFault,
+    /// A client has died before its submission.
+    ClientKilled,
+    /// A plan was outdated on its arrival, and was made again.
+    PlanRepeated,
+    /// A submission was refused, as a command that began later had been submitted.
+    SlowClientRefused,
+    /// A release has taken over a service of its predecessor.
+    ServiceInherited,
+    /// A deployment with `--service` has waited for the running release.
+    ReleaseAwaited,
+    /// A rollback has changed nothing, as the deployment before it was not submitted.
+    RollbackDeclined,
+    StackRemoved,
 
     // Volumes.
     StartedOnOtherData,

@@ -53,6 +53,11 @@ pub enum Invariant {
     VisitorsAreServed,
     DependenciesComeFirst,
     MigrationRunsOnce,
+    /// A stack without a running release has one version that a user has asked for, and no mixture of several.
+    StackIsWhole,
+    /// A command that was not submitted changes nothing, is not reported as a success, and is not rolled back in place of
+    /// the one before.
+    UnsubmittedChangesNothing,
 
     // Data.
     FailoverIsReported,

@@ -30,6 +30,8 @@ pub enum Scenario {
     Peers,
     /// Clients compete for the same objects while all kinds of faults occur
     Rivals,
+    /// Two clients deploy, roll back and remove one stack at random, and die at any point
+    Stacks,
     /// Services are created and removed while nodes and links fail
     Storm,
     /// Nodes are upgraded and downgraded in any order, without any other fault
@@ -41,7 +43,7 @@ impl Scenario {
     pub fn options(self, seed: u64) -> Options {
         let nodes = match self {
             Self::Clocks | Self::Upgrades => 3 + seed % 4,
-            Self::Combined | Self::Interruptions => 3,
+            Self::Combined | Self::Interruptions | Self::Stacks => 3,
             Self::Cuts | Self::Rivals => 3 + seed % 5,
             Self::Failovers | Self::Operator => operator::MACHINES as u64,
             Self::Outage => 40,
@@ -63,6 +65,7 @@ impl Scenario {
             Self::Outage => outage::run(options),
             Self::Peers => peers::run(options),
             Self::Rivals => rivals::run(options),
+            Self::Stacks => combined::team::run(options),
             Self::Storm => storm::run(options),
             Self::Upgrades => upgrades::run(options).report,
         }
@@ -80,6 +83,7 @@ impl Scenario {
             Self::Outage => outage::REQUIRED,
             Self::Peers => peers::REQUIRED,
             Self::Rivals => rivals::REQUIRED,
+            Self::Stacks => combined::team::REQUIRED,
             Self::Storm => storm::REQUIRED,
             Self::Upgrades => upgrades::REQUIRED,
         }

@@ -10,7 +10,7 @@ use shoal_protocol::peer::lease::VoterSet;
 use shoal_protocol::peer::lineage::Lineage;
 use shoal_protocol::peer::message::PeerMessage;
 use shoal_protocol::record::{SlotName, Stamp};
-use shoal_protocol::stack::StackRecord;
+use shoal_protocol::stack::{Part, StackRecord};
 use shoal_protocol::value::{
     Claim, ClusterObject, NodeObject, NodeStatus, Progress, RequestLog, SCHEMA, ServiceObject,
     Slot, TaskReport, TemplateRef, Value,
@@ -109,8 +109,8 @@ pub fn all() -> Result<Vec<String>> {
     )?;
     record(
         &mut lines,
-        |_| Key::release_plan("shop"),
-        Value::ReleasePlan,
+        |_| Key::stack_part("shop", Part::Plan),
+        Value::StackPart,
     )?;
     record(&mut lines, TlsRecord::key, Value::Tls)?;
     record(&mut lines, |_| Key::provisional(node), Value::Provisional)?;

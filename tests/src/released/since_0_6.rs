@@ -68,6 +68,27 @@ pub fn deploy_again(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
+/// Fails unless the stack returns to its first version, and then to its second revision.
+pub fn roll_back(lab: &Lab) -> Result<()> {
+    let shoal = lab.node(1).shoal();
+    for (flags, variable) in [(&[][..], "V=1"), (&["--to=2"], "V=2")] {
+        let args = [&["stack", "rollback", "--skip-checks", "checked"], flags].concat();
+        shoal.run_within(&args, WAIT)?.success()?;
+
+        let spec = shoal.ok(&[
+            "service",
+            "inspect",
+            "--format={{.Spec.TaskTemplate.ContainerSpec.Env}}",
+            "checked_web",
+        ])?;
+        ensure!(
+            spec.contains(variable),
+            "after the rollback, the variables are {spec}"
+        );
+    }
+    Ok(())
+}
+
 fn deploy_stack(node: Node<'_>, version: u32, flags: &[&str]) -> Result<()> {
     let project = node.dir().join("checked");
     fs::create_dir_all(&project)?;

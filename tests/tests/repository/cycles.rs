@@ -15,7 +15,12 @@ type Module = Vec<String>;
 
 /// Modules whose children have an order, as the package, the module and the children. Each child, with all that is below it,
 /// may use only those before it.
-const ORDERS: [(&str, &[&str], &str); 2] = [
+const ORDERS: [(&str, &[&str], &str); 3] = [
+    (
+        "cli/src",
+        &["commands", "stack", "stages"],
+        "record signals project plan submit watch",
+    ),
     (
         "node/control/src",
         &[],

@@ -42,7 +42,13 @@ fn the_page_shows_the_table() {
 #[test]
 fn each_label_that_a_constant_names_has_a_row() {
     let mut found = 0;
+    // These name the labels that only earlier versions have written.
+    let former = ["state/stacks/migration.rs", "stack/previous.rs"];
     for source in crate::tidy::sources() {
+        if former.iter().any(|file| source.path.ends_with(file)) {
+            continue;
+        }
+
         for line in source.text.lines() {
             let name = line
                 .split_once(": &str = \"shoal.")

@@ -161,6 +161,7 @@ fn decisions_are_pure() {
             || source.is_below("node/control/src")
             || source.is_below("protocol/release/src")
             || source.is_below("cli/compose/src")
+            || source.is_below("cli/plan/src")
     };
     expect_none(find(&sources(), decides, &IMPURE));
 }

@@ -1,7 +1,7 @@
-//! Checks the routes of a stack during a deployment, and prints its last lines: the URL of each route, and whether its
-//! application responds. The release judges the results.
+//! Checks the routes of a stack before a release, and prints the last lines after it: the URL of each route, and whether its
+//! application responds.
 
-use std::cell::RefCell;
+use shoal_protocol::stack::RouteStatuses;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -9,138 +9,46 @@ use futures::{StreamExt, stream};
 use shoal_protocol::docker_api::ServiceStates;
 use shoal_protocol::http::{CheckRequest, CheckResult, RouteStatus, TlsMode};
 use shoal_protocol::spec::ServiceSpec;
-use shoal_release::{Check, CheckOutcome, Route, RouteRules};
-use tokio::sync::Notify;
-use tokio::time::timeout;
+use shoal_release::{CheckOutcome, Route, RouteRules};
 
 use super::ls::{self, SUMMARY_MAX};
 use crate::client::Client;
 use crate::error::CliError;
-use crate::progress::{Clock, through_outage};
+use crate::progress::through_outage;
 use crate::table::printable;
 
-/// Time between two rounds of checks.
-const INTERVAL: Duration = Duration::from_secs(1);
-/// Time for which the daemon may be out of reach while the baseline is taken.
+/// Time for which the daemon may be out of reach while the routes are checked.
 const OUTAGE_MAX: Duration = Duration::from_secs(20);
 
 /// Maximum number of routes that are checked concurrently.
 const CHECKS_MAX: usize = 8;
 
-/// What the routes of a stack did before a release.
-#[derive(Debug, Default)]
-pub(crate) struct Baseline {
-    /// The status of each route that has worked, and so has to work afterwards.
-    pub(crate) statuses: BTreeMap<String, Option<u16>>,
-    /// True if there are such routes, and all of them work right before the release.
-    pub(crate) is_working: bool,
-}
+/// Returns the routes of these services that work, and so have to work after a release. A route that cannot be checked would go
+/// unjudged, so that is an error.
+pub(crate) async fn working(
+    client: &Client,
+    specs: impl Iterator<Item = &ServiceSpec>,
+) -> Result<RouteStatuses, CliError> {
+    let mut results = stream::iter(specs.flat_map(Route::of))
+        .map(async |route| {
+            let request = RouteRules::default().request(&route);
+            let result = through_outage(OUTAGE_MAX, async || check(client, &request).await).await;
+            (route.name(), result)
+        })
+        .buffer_unordered(CHECKS_MAX);
 
-impl Baseline {
-    /// Checks the routes of these services before they change. A route that cannot be checked would go unjudged, so
-    /// that is an error.
-    pub(crate) async fn take(
-        client: &Client,
-        specs: impl Iterator<Item = &ServiceSpec>,
-    ) -> Result<Self, CliError> {
-        let mut results = stream::iter(specs.flat_map(Route::of))
-            .map(async |route| {
-                let request = RouteRules::default().request(&route);
-                let result =
-                    through_outage(OUTAGE_MAX, async || check(client, &request).await).await;
-                (route.name(), result)
-            })
-            .buffer_unordered(CHECKS_MAX);
-
-        let mut baseline = Self::default();
-        while let Some((name, result)) = results.next().await {
-            match result {
-                Ok(result) if failure(&result).is_none() => {
-                    baseline.statuses.insert(name, result.status);
-                }
-                Err(error) => {
-                    return Err(CliError::Failed(format!(
-                        "nothing was changed, as route {name} could not be checked: {error}"
-                    )));
-                }
-                Ok(_) => {}
-            }
-        }
-        baseline.is_working = !baseline.statuses.is_empty();
-        Ok(baseline)
-    }
-
-    /// Adds the routes that worked before an earlier command.
-    pub(crate) fn add_earlier(&mut self, statuses: BTreeMap<String, Option<u16>>) {
-        self.is_working &= statuses.keys().all(|name| self.statuses.contains_key(name));
-        self.statuses.extend(statuses);
-    }
-
-    /// Allows a route to lose a page, as it may in a rollback.
-    pub(crate) fn forget_statuses(&mut self) {
-        for status in self.statuses.values_mut() {
-            *status = None;
+    let mut statuses = RouteStatuses::new();
+    while let Some((name, result)) = results.next().await {
+        let result = result.map_err(|error| {
+            CliError::Failed(format!(
+                "nothing was changed, as route {name} could not be checked: {error}"
+            ))
+        })?;
+        if failure(&result).is_none() {
+            statuses.insert(name, result.status);
         }
     }
-}
-
-/// Keeps checking the routes of a stack whose release the client drives.
-pub(crate) struct Checker<'a> {
-    client: &'a Client,
-    clock: Clock,
-    /// The request for each route, by its name.
-    requests: RefCell<BTreeMap<String, CheckRequest>>,
-    /// The last check of each.
-    checks: RefCell<BTreeMap<String, Check>>,
-    is_hurried: Notify,
-}
-
-impl<'a> Checker<'a> {
-    pub(crate) fn new(client: &'a Client) -> Self {
-        Self {
-            client,
-            clock: Clock::start(),
-            requests: RefCell::default(),
-            checks: RefCell::default(),
-            is_hurried: Notify::new(),
-        }
-    }
-
-    /// Returns the clock by which checks are dated.
-    pub(crate) fn clock(&self) -> Clock {
-        self.clock
-    }
-
-    /// Sets the routes to check.
-    pub(crate) fn follow(&self, requests: BTreeMap<String, CheckRequest>) {
-        self.requests.replace(requests);
-    }
-
-    /// Begins the next round without a pause.
-    pub(crate) fn hurry(&self) {
-        self.is_hurried.notify_one();
-    }
-
-    pub(crate) fn checks(&self) -> BTreeMap<String, Check> {
-        self.checks.borrow().clone()
-    }
-
-    pub(crate) async fn run(&self) -> ! {
-        loop {
-            let requests = self.requests.borrow().clone();
-            let round =
-                stream::iter(requests).for_each_concurrent(CHECKS_MAX, async |(name, request)| {
-                    let began = self.clock.now();
-                    let result = check(self.client, &request).await.ok();
-
-                    let mut checks = self.checks.borrow_mut();
-                    let check = Check::new(began, result, checks.remove(&name));
-                    checks.insert(name, check);
-                });
-            round.await;
-            let _ = timeout(INTERVAL, self.is_hurried.notified()).await;
-        }
-    }
+    Ok(statuses)
 }
 
 /// Prints the routes of a stack to stderr, with the `results` of their checks. If `is_quiet`, prints only those whose

@@ -1,6 +1,6 @@
 //! The command `shoal stack config`.
 
-use super::files::FileArgs;
+use super::stages::project::FileArgs;
 use crate::error::CliError;
 use crate::output::print;
 

@@ -1,18 +1,17 @@
-//! The command `shoal stack history`, and the writes by which a deployment adds to the history. A failure to write the
-//! history never fails a deployment.
+//! The command `shoal stack history`.
 
-use serde_json::Value;
-use shoal_protocol::docker_api::{Created, File};
+use serde::Serialize;
+use shoal_protocol::docker_api::{ReleaseStatus, Service};
+use shoal_protocol::stack::ReleaseState;
+use shoal_protocol::time::{parse_rfc3339, utc};
 
-use super::cluster::Cluster;
-use super::history_record::{self, RESULT_LABEL, RouteStatuses};
-use super::outcome::Outcome;
-use super::plan::Plan;
-use super::project::StackArg;
-use super::revisions;
-use crate::client::{Client, escape};
+use super::stages::project::{StackArg, of_stack};
+use super::stages::record;
+use crate::client::Client;
 use crate::error::CliError;
-use crate::output::{Listing, TABLE, print, warn};
+use crate::filter::query;
+use crate::output::{Listing, TABLE, print};
+use crate::time::SECOND_NANOS;
 
 const LISTING: Listing = Listing {
     table: r"{{.Revision}}\t{{.CreatedAt}}\t{{.Author}}\t{{.Command}}\t{{.Result}}\t{{.Changes}}",
@@ -38,98 +37,70 @@ pub(crate) struct HistoryArgs {
     stack: StackArg,
 }
 
-/// The stored entry of the running command.
-pub(super) struct OpenEntry {
-    config_id: String,
-    pub(super) revision: u64,
+/// A row of the listing.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct Row<'a> {
+    revision: u64,
+    created_at: String,
+    author: &'a str,
+    command: &'a str,
+    result: &'a str,
+    changes: &'a str,
+    commit: &'a str,
+    /// The state unless the command has succeeded: its step and its wait, or its cause.
+    detail: String,
 }
 
 /// Prints the history, oldest entry first.
 pub(super) async fn run(client: &Client, args: HistoryArgs) -> Result<(), CliError> {
     let stack = &args.stack.name()?;
-    let cluster = Cluster::read(client, stack).await?;
-    let entries = history_record::read(&cluster, stack);
-    if entries.is_empty() && cluster.services_of(stack).next().is_none() {
-        return Err(CliError::Failed(format!("nothing found in stack: {stack}")));
+    let releases = record::releases(client, stack).await?;
+    let rows = Vec::from_iter(
+        releases
+            .history
+            .iter()
+            .filter(|entry| entry.revision > 0)
+            .map(row),
+    );
+    if rows.is_empty() {
+        // Docker's client leaves no history.
+        let services: Vec<Service> = client
+            .get(&format!("/services?{}", query(&[of_stack(stack)])))
+            .await?;
+        if services.is_empty() || !releases.releases.is_empty() && releases.history.is_empty() {
+            return Err(record::missing(client, stack).await);
+        }
     }
-
     if args.format != TABLE {
-        return print(&LISTING.render(&entries, &args.format)?);
+        return print(&LISTING.render(&rows, &args.format)?);
     }
 
     // Columns that may be absent are last, so the others keep their positions.
     let mut format = format!("{TABLE} {}", LISTING.table);
-    if entries.iter().any(|entry| !entry.commit.is_empty()) {
+    if rows.iter().any(|row| !row.commit.is_empty()) {
         format += r"\t{{.Commit}}";
     }
-    if entries.iter().any(|entry| !entry.detail.is_empty()) {
+    if rows.iter().any(|row| !row.detail.is_empty()) {
         format += r"\t{{.Detail}}";
     }
-    print(&LISTING.render(&entries, &format)?)
+    print(&LISTING.render(&rows, &format)?)
 }
 
-/// Adds an entry for a plan, unless the plan changes no service. Such a plan continues an unfinished entry.
-pub(super) async fn begin(
-    client: &Client,
-    plan: &Plan,
-    routes: RouteStatuses,
-    cluster: &Cluster,
-) -> Option<OpenEntry> {
-    if history_record::describe(plan, cluster).is_empty() {
-        let last = history_record::read(cluster, &plan.stack).pop()?;
-        let config_id = history_record::stored(cluster, &plan.stack)
-            .pop()?
-            .id
-            .clone();
-        return last.is_continued_by(plan).then_some(OpenEntry {
-            config_id,
-            revision: last.revision,
-        });
+fn row(entry: &ReleaseStatus) -> Row<'_> {
+    let nanos = parse_rfc3339(&entry.started_at).unwrap_or_default();
+    Row {
+        revision: entry.revision,
+        created_at: utc((nanos / SECOND_NANOS) as i64),
+        author: &entry.author,
+        command: &entry.command,
+        result: &entry.result,
+        changes: &entry.changes,
+        commit: &entry.commit,
+        detail: if entry.state == ReleaseState::Succeeded {
+            String::new()
+        } else {
+            entry.detail()
+        },
     }
-
-    // Replacing the history removes the result of its last entry, so the revision is saved first.
-    if let Some(snapshot) = revisions::snapshot(cluster, &plan.stack) {
-        let saved = client
-            .post::<_, Created>("/configs/create", &snapshot)
-            .await;
-        or_warn(saved);
-    }
-
-    let history = history_record::next(plan, super::author(client).await, routes, cluster);
-    let Created { id, .. } = or_warn(client.post("/configs/create", &history).await)?;
-
-    let mut obsolete = history_record::stored(cluster, &plan.stack);
-    obsolete.extend(revisions::expired(cluster, &plan.stack));
-    for config in obsolete {
-        let path = format!("/configs/{}", escape(&config.id));
-        or_warn(client.delete(&path).await);
-    }
-    Some(OpenEntry {
-        config_id: id,
-        revision: history_record::next_revision(cluster, &plan.stack),
-    })
-}
-
-impl OpenEntry {
-    /// Stores the result of the command.
-    pub(super) async fn finish(self, client: &Client, outcome: Outcome) {
-        let path = format!("/configs/{}", escape(&self.config_id));
-        let Some(mut config) = or_warn(client.get::<File>(&path).await) else {
-            return;
-        };
-
-        config
-            .spec
-            .labels
-            .insert(RESULT_LABEL.to_owned(), outcome.name().to_owned());
-        let path = format!("{path}/update?version={}", config.version.index);
-        or_warn(client.post::<_, Value>(&path, &config.spec).await);
-    }
-}
-
-fn or_warn<T>(result: Result<T, CliError>) -> Option<T> {
-    if let Err(error) = &result {
-        warn(&[format!("failed to write the stack's history: {error}")]);
-    }
-    result.ok()
 }

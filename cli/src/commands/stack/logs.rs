@@ -1,9 +1,9 @@
 //! The command `shoal stack logs`.
 
+use shoal_plan::belongs;
 use shoal_protocol::docker_api::Service;
 
-use super::belongs;
-use super::project::StackArg;
+use super::stages::project::StackArg;
 use crate::client::Client;
 use crate::commands::service::logs::{self, LogOptions, Source};
 use crate::error::CliError;

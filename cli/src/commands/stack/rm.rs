@@ -1,18 +1,18 @@
 //! The command `shoal stack rm`.
 
-use std::cell::Cell;
-
-use shoal_protocol::Kind;
 use shoal_protocol::TaskState;
-use shoal_protocol::docker_api::{File, Network, Service, Task};
+use shoal_protocol::docker_api::Task;
+use shoal_protocol::stack::{Command, Request};
 
-use super::lock::{self, Purpose};
-use super::plan::Removal;
-use super::{belongs, of_stack, releases, stack_name};
-use crate::client::{Client, escape};
+use self::volumes::StackVolume;
+use super::stages::plan::{self, Planned};
+use super::stages::project::{Images, of_stack, stack_name};
+use super::stages::signals::Signals;
+use super::stages::submit::{ReleaseArgs, Submitter};
+use super::stages::watch;
+use crate::client::Client;
 use crate::error::CliError;
 use crate::filter::query;
-use crate::output::print;
 use crate::progress::POLL_INTERVAL;
 
 mod volumes;
@@ -36,7 +36,7 @@ pub(crate) struct RmArgs {
 
 /// Removes stacks. Continues after a failure.
 pub(crate) async fn run(client: &Client, args: RmArgs) -> Result<(), CliError> {
-    // All questions come first: a refusal then changes nothing, and a lock could not be renewed while a prompt waits.
+    // All questions come first, so that a refusal changes nothing.
     let mut removals = Vec::new();
     for stack in &args.stacks {
         let volumes = if args.volumes {
@@ -47,24 +47,17 @@ pub(crate) async fn run(client: &Client, args: RmArgs) -> Result<(), CliError> {
         removals.push((stack, volumes));
     }
 
+    let mut signals = Signals::listen()?;
     let mut failures = Vec::new();
     for (stack, volumes) in removals {
-        releases::wait_for_migration(client, stack, lock::WAIT_MAX).await?;
-        let has_changes = Cell::default();
-        let removal = lock::hold(
-            client,
-            stack,
-            Purpose::Remove,
-            lock::WAIT_MAX,
-            &has_changes,
-            async |_| remove_with_volumes(client, stack, &args, &volumes).await,
-        );
-        match removal.await? {
-            Removed::All => {}
-            Removed::Partly => failures.push(format!(
-                "failed to remove some resources from stack: {stack}"
-            )),
-            Removed::NothingFound => eprintln!("Nothing found in stack: {stack}"),
+        match remove(client, stack, &args, &volumes, &mut signals).await {
+            Err(CliError::Failed(cause)) => {
+                eprintln!("{cause}");
+                failures.push(format!(
+                    "failed to remove some resources from stack: {stack}"
+                ));
+            }
+            result => result?,
         }
     }
 
@@ -75,113 +68,53 @@ pub(crate) async fn run(client: &Client, args: RmArgs) -> Result<(), CliError> {
     }
 }
 
-/// The result of removing the objects of a stack.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Removed {
-    All,
-    Partly,
-    NothingFound,
-}
-
-async fn remove_with_volumes(
+async fn remove(
     client: &Client,
     stack: &str,
     args: &RmArgs,
-    volumes: &[volumes::StackVolume],
-) -> Result<Removed, CliError> {
-    let removed = remove(client, stack).await?;
-    if removed == Removed::All && (!args.detach || args.volumes) {
-        wait(client, stack).await?;
+    volumes: &[StackVolume],
+    signals: &mut Signals,
+) -> Result<(), CliError> {
+    let Planned { draft, cluster } = signals.interrupt(plan::removal(client, stack)).await?;
+    if draft.describe().is_empty() && cluster.record.running.is_none() {
+        eprintln!("Nothing found in stack: {stack}");
+        return signals.interrupt(volumes::remove(client, volumes)).await;
     }
 
-    if volumes.is_empty() {
-        Ok(removed)
-    } else if removed == Removed::Partly {
+    let removed = release(client, stack, signals).await;
+    if removed.is_err() && !volumes.is_empty() {
         eprintln!("The volumes of stack {stack} stay; 'shoal volume rm' deletes them");
-        Ok(removed)
-    } else if volumes::remove(client, volumes).await? {
-        Ok(Removed::All)
-    } else {
-        Ok(Removed::Partly)
     }
+    removed?;
+
+    if !args.detach || args.volumes {
+        signals.interrupt(wait(client, stack)).await?;
+    }
+    signals.interrupt(volumes::remove(client, volumes)).await
 }
 
-async fn remove(client: &Client, stack: &str) -> Result<Removed, CliError> {
-    let mut objects = list_objects(client, stack).await?;
-    if objects.is_empty() {
-        return Ok(Removed::NothingFound);
-    }
+/// Has the cluster remove the objects of a stack, and waits for that.
+async fn release(client: &Client, stack: &str, signals: &mut Signals) -> Result<(), CliError> {
+    let mut args = ReleaseArgs::default();
+    args.quiet = true;
+    let request = Request {
+        command: Command::Remove,
+        ..Request::default()
+    };
 
-    // The kinds keep their order, since a network can only be removed once its services are gone.
-    for same_kind in objects.chunk_by_mut(|a, b| a.kind == b.kind) {
-        same_kind.sort_by(|a, b| a.name.cmp(&b.name));
-    }
-
-    if remove_all(client, &objects).await? {
-        Ok(Removed::All)
-    } else {
-        Ok(Removed::Partly)
-    }
-}
-
-/// Returns the services, secrets, configs and networks of a stack, in this order.
-async fn list_objects(client: &Client, stack: &str) -> Result<Vec<Removal>, CliError> {
-    let filter = query(&[of_stack(stack)]);
-    let services: Vec<Service> = client.get(&format!("/services?{filter}")).await?;
-    let networks: Vec<Network> = client.get(&format!("/networks?{filter}")).await?;
-
-    let services = services
-        .into_iter()
-        .filter(|service| belongs(&service.spec.labels, stack));
-    let mut objects: Vec<Removal> = services
-        .map(|service| Removal {
-            kind: "service",
-            name: service.spec.name,
-            id: service.id,
+    let submitter = Submitter::begin(client, stack, request, &args, signals).await?;
+    match submitter
+        .submit(Images::default(), async || {
+            plan::removal(client, stack).await
         })
-        .collect();
-
-    for kind in [Kind::Secret, Kind::Config].map(Kind::name) {
-        let files: Vec<File> = client.get(&format!("/{kind}s?{filter}")).await?;
-        let files = files
-            .into_iter()
-            .filter(|file| belongs(&file.spec.labels, stack));
-        objects.extend(files.map(|file| Removal {
-            kind,
-            name: file.spec.name,
-            id: file.id,
-        }));
+        .await?
+    {
+        Some(submitted) => watch::own(client, &submitted, &args, signals).await,
+        None => Ok(()),
     }
-
-    let networks = networks
-        .into_iter()
-        .filter(|network| belongs(&network.labels, stack));
-    objects.extend(networks.map(|network| Removal {
-        kind: "network",
-        name: network.name,
-        id: network.id,
-    }));
-    Ok(objects)
 }
 
-/// Removes objects, and continues after a failure. Returns false if some are left.
-pub(super) async fn remove_all(client: &Client, objects: &[Removal]) -> Result<bool, CliError> {
-    let mut all_gone = true;
-    for Removal { kind, name, id } in objects {
-        print(&format!("Removing {kind} {name}\n"))?;
-        match client.delete(&format!("/{kind}s/{}", escape(id))).await {
-            Ok(()) => {}
-            Err(error @ CliError::Unreachable { .. }) => return Err(error),
-            Err(error) => {
-                eprintln!("Failed to remove {kind} {name}: {error}");
-                all_gone = false;
-            }
-        }
-    }
-    Ok(all_gone)
-}
-
-/// Waits until the tasks of a stack have terminated, or the user interrupts.
+/// Waits until the tasks of a stack have terminated.
 async fn wait(client: &Client, stack: &str) -> Result<(), CliError> {
     let path = format!("/tasks?{}", query(&[of_stack(stack)]));
     loop {

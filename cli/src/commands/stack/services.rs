@@ -1,7 +1,6 @@
 //! The command `shoal stack services`.
 
-use super::of_stack;
-use super::project::StackArg;
+use super::stages::project::{StackArg, of_stack};
 use crate::client::Client;
 use crate::commands::service;
 use crate::error::CliError;

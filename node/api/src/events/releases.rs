@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use shoal_control::state::store::Store;
 use shoal_protocol::WallTime;
 use shoal_protocol::docker_api::ReleaseStatus;
-use shoal_protocol::stack::{ReleaseEntry, ReleaseProgress};
+use shoal_protocol::stack::{Entry, ReleaseProgress};
 
 use super::message::RELEASE;
 use super::{Event, Scope};
@@ -35,17 +35,20 @@ impl ReleaseEvents {
         let mut events = Vec::new();
         for record in store.stacks() {
             for entry in record.releases() {
-                if before.get(&entry.id) != Some(&entry.progress) && entry.updated >= self.started {
+                if before.get(&entry.request.id) != Some(&entry.progress)
+                    && entry.updated >= self.started
+                {
                     events.push(event(&record.name, entry));
                 }
-                self.reported.insert(entry.id, entry.progress.clone());
+                self.reported
+                    .insert(entry.request.id, entry.progress.clone());
             }
         }
         events
     }
 }
 
-fn event(stack: &str, entry: &ReleaseEntry) -> Event {
+fn event(stack: &str, entry: &Entry) -> Event {
     let release = ReleaseStatus::new(stack, entry, true);
     let attributes = [
         ("name", release.stack),

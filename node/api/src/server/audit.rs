@@ -40,13 +40,11 @@ pub(super) struct Change {
     status: u16,
 }
 
-/// The members of a body that name objects.
+/// The member of a body that names its object.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 struct Named {
     name: String,
-    spec: Option<Box<Named>>,
-    services: Vec<Named>,
 }
 
 /// Logs the arrival of a request if it is audited.
@@ -63,7 +61,7 @@ pub(super) async fn begin(api: &Api, caller: &Caller, request: &mut Request) -> 
     let object = if permit.is_none() {
         None
     } else if request.method() == Method::POST && is_named_in_body(path) && !caller.read_only {
-        names_in_object(&peek_body(request.body_mut()).await)
+        name_in_object(&peek_body(request.body_mut()).await)
     } else if request.method() == Method::POST
         && let Some(stack) = released_stack(path)
         && !caller.read_only
@@ -141,7 +139,6 @@ fn is_named_in_body(path: &str) -> bool {
         "/configs/create",
         "/networks/create",
         "/volumes/create",
-        "/shoal/release",
         "/shoal/volumes/create",
     ]
     .contains(&path)
@@ -191,14 +188,10 @@ fn names_in_release(stack: &str, body: &[u8]) -> String {
     names.join(", ")
 }
 
-/// Returns the names in the JSON body of a request that creates objects.
-fn names_in_object(body: &[u8]) -> Option<String> {
+/// Returns the name in the JSON body of a request that creates an object.
+fn name_in_object(body: &[u8]) -> Option<String> {
     let named: Named = json::read(str::from_utf8(body).ok()?).ok()?;
-    let specs = named
-        .services
-        .into_iter()
-        .filter_map(|service| Some(service.spec?.name));
-    Some(Vec::from_iter(specs.chain([named.name]).filter(|name| !name.is_empty())).join(", "))
+    Some(named.name)
 }
 
 /// Returns the object that the query names, as those of `docker run`, `docker pull` and `docker build` do.

@@ -12,7 +12,7 @@ use crate::ApiError;
 /// segments.
 ///
 /// As in the whole API, secrets expose their names and labels, never their data. The tokens in `/swarm` are left out.
-const ALLOWED_PATHS: [&str; 51] = [
+const ALLOWED_PATHS: [&str; 52] = [
     "/",
     "/shoal/data",
     "/shoal/disks",
@@ -26,6 +26,7 @@ const ALLOWED_PATHS: [&str; 51] = [
     "/shoal/routes/log",
     "/shoal/services/*/logs",
     "/shoal/services/*/rebalance",
+    "/shoal/stacks/*",
     "/shoal/stacks/*/releases",
     "/shoal/stats",
     "/shoal/status",

@@ -87,18 +87,29 @@ impl Api {
         .await;
     }
 
+    /// Waits until the history of a stack has the command with this identifier.
+    pub(crate) async fn wait_for_command(&self, stack: &str, id: &str) {
+        self.wait_while(|| async {
+            let releases = self.backend.stack_releases(stack.to_owned()).await;
+            releases.is_ok_and(|releases| releases.history.iter().all(|entry| entry.id != id))
+        })
+        .await;
+    }
+
     async fn wait_until(&self, selection: SnapshotQuery, has_arrived: impl Fn(&Snapshot) -> bool) {
+        self.wait_while(|| async {
+            let snapshot = self.backend.snapshot(selection.clone()).await;
+            snapshot.is_ok_and(|snapshot| !has_arrived(&snapshot))
+        })
+        .await;
+    }
+
+    async fn wait_while<F: Future<Output = bool>>(&self, is_missing: impl Fn() -> F) {
         let Ok(mut changes) = self.backend.watch_changes().await else {
             return;
         };
 
-        let arrives = async {
-            while let Ok(snapshot) = self.backend.snapshot(selection.clone()).await {
-                if has_arrived(&snapshot) || changes.changed().await.is_err() {
-                    return;
-                }
-            }
-        };
+        let arrives = async { while is_missing().await && changes.changed().await.is_ok() {} };
         if timeout(REPLICATION_TIMEOUT, arrives).await.is_err() {
             tracing::debug!("timed out waiting for a write to reach this node; responding anyway");
         }

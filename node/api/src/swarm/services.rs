@@ -23,7 +23,6 @@ mod extensions;
 pub(crate) mod release;
 pub(crate) mod resolve_image;
 pub(crate) mod stack_session;
-pub(crate) mod submission;
 
 /// Returns the routes below `/services`.
 pub(super) fn routes() -> Router<Api> {
@@ -318,7 +317,7 @@ impl Api {
     }
 
     /// Checks a client's spec, and returns it with the identifiers of its networks.
-    async fn validate_spec(
+    pub(crate) async fn validate_spec(
         &self,
         spec: ServiceSpec,
         before: Option<&ServiceSpec>,

@@ -462,6 +462,13 @@ impl ShoalBackend for FakeBackend {
         Err(ApiError::unsupported("the state of a release"))
     }
 
+    async fn stack(&self, name: String) -> Result<shoal_protocol::stack::StoredStack, ApiError> {
+        Ok(shoal_control::state::stacks::read(
+            &self.store.lock(),
+            &name,
+        ))
+    }
+
     async fn stack_releases(
         &self,
         stack: String,

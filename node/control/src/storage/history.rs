@@ -1,5 +1,4 @@
-//! The earlier revisions of stacks, which clients store as configs, and which of them to drop when the cluster's space
-//! for secrets and configs runs out.
+//! Decides which files of earlier revisions to drop when the cluster's space for secrets and configs runs out.
 //!
 //! History yields to the present, oldest first. What a service uses, and what a plain rollback restores, always stays.
 //! So does a secret that a user has declared, since the cluster may have the only copy.
@@ -7,183 +6,175 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde::Deserialize;
-use shoal_protocol::labels::table::{HISTORY, REVISION, ROLLBACK, SOURCE, VERSION_OF};
+use shoal_protocol::labels::table::{SOURCE, VERSION_OF};
 use shoal_protocol::object::FileSpec;
 use shoal_protocol::spec::{LABEL_STACK, ServiceSpec};
-use shoal_protocol::{Kind, ObjectId, json};
+use shoal_protocol::stack::{Part, StackRecord};
+use shoal_protocol::{Kind, ObjectId};
+use shoal_release::{Member, SavedService, StoredPlan, part};
 
+use crate::state::stacks;
 use crate::state::store::Store;
 
 #[cfg(test)]
 mod tests;
 
-/// The size of the smallest object for which revisions are dropped. It also bounds the removals of one write.
+/// The size of the smallest file for which revisions are dropped. It also bounds the removals of one write.
 const DROPPED_BYTES_MIN: usize = 4096;
 
+/// What has to be dropped to make room.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Dropped {
+    pub(crate) files: Vec<(Kind, ObjectId)>,
+    /// The revisions that use those files, each as the name of its stack and its number.
+    pub(crate) revisions: BTreeSet<(String, u64)>,
+}
+
 /// A secret or config of a stack.
-#[derive(Debug, Clone)]
-pub(crate) struct StackFile {
-    pub(crate) kind: Kind,
-    pub(crate) id: ObjectId,
-    pub(crate) stack: String,
-    /// The index of its last write, which orders objects by age.
-    index: u64,
+#[derive(Debug)]
+struct StackFile {
+    kind: Kind,
+    id: ObjectId,
+    /// True if it is older than each command of its stack that may be about to use it.
+    is_settled: bool,
     bytes: usize,
-    pub(crate) spec: FileSpec,
+    spec: FileSpec,
 }
 
-/// The data of a revision or a rollback record.
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "PascalCase")]
-struct Record {
-    services: Vec<RecordedService>,
+/// A revision that uses a file.
+struct User<'a> {
+    /// The index of its submission, which orders the revisions of all stacks by age.
+    submitted: u64,
+    stack: &'a str,
+    number: u64,
 }
 
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "PascalCase")]
-struct RecordedService {
-    spec: Option<ServiceSpec>,
+/// Returns the specs in a part of a stack's record. No client can return to an unreadable one.
+pub(crate) fn specs_in(part: Part, bytes: &[u8]) -> Vec<ServiceSpec> {
+    let previous = |members: Vec<Member>| members.into_iter().filter_map(|member| member.previous);
+    let specs = match part {
+        Part::Plan => part::decode(bytes).map(|StoredPlan { plan, .. }| {
+            let planned = plan.steps.into_iter().map(|step| step.spec);
+            planned.chain(previous(plan.members)).collect()
+        }),
+        Part::Rollback => part::decode(bytes).map(|members| previous(members).collect()),
+        Part::Revision(_) => part::decode(bytes).map(|saved: Vec<SavedService>| {
+            saved.into_iter().map(|service| service.spec).collect()
+        }),
+    };
+    specs.unwrap_or_default()
 }
 
-impl StackFile {
-    /// Returns the number of the revision that this config stores.
-    pub(crate) fn revision(&self) -> Option<&String> {
-        self.spec.labels.get(REVISION.name)
+/// Returns what to drop so that `bytes` are freed; `None` if history does not hold that much. A revision is dropped with the
+/// first of its files.
+pub(crate) fn make_room(store: &Store, bytes: usize) -> Option<Dropped> {
+    // The files of such a service are unknown.
+    if store.unreadable_services().next().is_some() {
+        return None;
     }
 
-    pub(crate) fn is_rollback_record(&self) -> bool {
-        self.has_label(ROLLBACK.name)
+    let mut needed = files_of_services(store);
+    let mut users: BTreeMap<ObjectId, Vec<User<'_>>> = BTreeMap::new();
+    for record in store.stacks() {
+        let files_in = |part| {
+            let specs = specs_in(
+                part,
+                store.stack_part(&record.name, part).unwrap_or_default(),
+            );
+            BTreeSet::from_iter(specs.iter().flat_map(file_ids))
+        };
+        needed.extend([Part::Plan, Part::Rollback].into_iter().flat_map(files_in));
+
+        for entry in record
+            .history
+            .iter()
+            .filter(|entry| stacks::has_served(entry))
+        {
+            for id in files_in(Part::Revision(entry.revision)) {
+                let user = User {
+                    submitted: entry.closed,
+                    stack: &record.name,
+                    number: entry.revision,
+                };
+                users.entry(id).or_default().push(user);
+            }
+        }
     }
 
-    /// Returns the data of a config.
-    pub(crate) fn data(&self, store: &Store) -> Vec<u8> {
-        let config = store.object_with_data(Kind::Config, self.id);
-        config.map(|config| config.data).unwrap_or_default()
-    }
+    // Files that no revision uses come first.
+    let mut candidates = droppable(store, &needed);
+    candidates.sort_by_cached_key(|file| {
+        let last_use = users
+            .get(&file.id)
+            .into_iter()
+            .flatten()
+            .map(|user| user.submitted)
+            .max();
+        (last_use, Reverse(file.bytes))
+    });
 
-    fn has_label(&self, label: &str) -> bool {
-        self.spec.labels.contains_key(label)
-    }
+    let mut dropped = Dropped::default();
+    let mut freed = 0;
+    for file in candidates {
+        let revisions = users.get(&file.id).into_iter().flatten();
+        dropped
+            .revisions
+            .extend(revisions.map(|user| (user.stack.to_owned(), user.number)));
+        dropped.files.push((file.kind, file.id));
 
-    fn first_name(&self) -> &str {
-        self.spec
-            .labels
-            .get(VERSION_OF.name)
-            .unwrap_or(&self.spec.name)
+        freed += file.bytes;
+        if freed >= bytes {
+            return Some(dropped);
+        }
     }
+    None
 }
 
-/// Returns the secrets or configs that belong to a stack.
-pub(crate) fn stack_files(store: &Store, kind: Kind) -> impl Iterator<Item = StackFile> {
+/// Returns the sent files and the superseded configs that nothing but history needs.
+fn droppable(store: &Store, needed: &BTreeSet<ObjectId>) -> Vec<StackFile> {
+    let mut files =
+        Vec::from_iter(stack_files(store, Kind::Secret).chain(stack_files(store, Kind::Config)));
+    let needed_configs = files
+        .iter()
+        .filter(|file| file.kind == Kind::Config && needed.contains(&file.id));
+    let needed_configs =
+        BTreeSet::from_iter(needed_configs.map(|file| file.first_name().to_owned()));
+
+    files.retain(|file| {
+        let is_superseded = file.kind == Kind::Config && needed_configs.contains(file.first_name());
+        let is_history = is_superseded || file.spec.labels.contains_key(SOURCE.name);
+        is_history
+            && file.is_settled
+            && file.bytes >= DROPPED_BYTES_MIN
+            && !needed.contains(&file.id)
+    });
+    files
+}
+
+/// Returns the secrets or configs that belong to a stack with a record.
+fn stack_files(store: &Store, kind: Kind) -> impl Iterator<Item = StackFile> {
     store.objects(kind).filter_map(move |(id, head, bytes)| {
         let spec = FileSpec::read(&head.spec).ok()?;
+        let StackRecord { history, .. } = store.stack(spec.labels.get(LABEL_STACK)?)?;
+        // A deployment begins, then creates its files, and only then submits the services that use them.
+        let is_settled = history.last().is_some_and(|entry| head.index < entry.began);
         Some(StackFile {
             kind,
             id,
-            stack: spec.labels.get(LABEL_STACK)?.clone(),
-            index: head.index,
+            is_settled,
             bytes,
             spec,
         })
     })
 }
 
-/// Returns the specs in the data of a revision or a rollback record. No client can return to an unreadable one.
-pub(crate) fn specs_in(data: &[u8]) -> Vec<ServiceSpec> {
-    let record: Record = json::read(&String::from_utf8_lossy(data)).unwrap_or_default();
-    record
-        .services
-        .into_iter()
-        .filter_map(|service| service.spec)
-        .collect()
-}
-
-/// Returns the objects to remove so that `bytes` are freed; `None` if history does not hold that much. A revision is
-/// removed with the first of its files.
-pub(crate) fn make_room(store: &Store, bytes: usize) -> Option<Vec<StackFile>> {
-    // The files of such a service are unknown.
-    if store.unreadable_services().next().is_some() {
-        return None;
+impl StackFile {
+    fn first_name(&self) -> &str {
+        self.spec
+            .labels
+            .get(VERSION_OF.name)
+            .unwrap_or(&self.spec.name)
     }
-
-    let files =
-        Vec::from_iter(stack_files(store, Kind::Secret).chain(stack_files(store, Kind::Config)));
-    let mut revisions_of: BTreeMap<ObjectId, Vec<&StackFile>> = BTreeMap::new();
-    for revision in files.iter().filter(|file| file.revision().is_some()) {
-        for id in specs_in(&revision.data(store)).iter().flat_map(file_ids) {
-            revisions_of.entry(id).or_default().push(revision);
-        }
-    }
-
-    // Files that no revision uses come first. Revisions without large files free little, so they come last.
-    let mut candidates = droppable(store, &files);
-    candidates.sort_by_cached_key(|file| {
-        let users = revisions_of.get(&file.id).into_iter().flatten();
-        let last_use = users.map(|revision| revision.index).max();
-        (
-            file.revision().map(|_| file.index),
-            last_use,
-            Reverse(file.bytes),
-        )
-    });
-
-    let mut dropped = BTreeMap::new();
-    for file in candidates {
-        let revisions = revisions_of.remove(&file.id).unwrap_or_default();
-        dropped.extend(
-            revisions
-                .into_iter()
-                .chain([file])
-                .map(|file| (file.id, file)),
-        );
-        if dropped.values().map(|file| file.bytes).sum::<usize>() >= bytes {
-            return Some(dropped.into_values().cloned().collect());
-        }
-    }
-    None
-}
-
-/// Returns the revisions, sent files and superseded configs that nothing but history needs.
-fn droppable<'a>(store: &Store, files: &'a [StackFile]) -> Vec<&'a StackFile> {
-    let needed = needed_files(store, files);
-
-    let mut needed_configs = BTreeSet::new();
-    let mut last_entries: BTreeMap<&str, u64> = BTreeMap::new();
-    for file in files {
-        if file.kind == Kind::Config && needed.contains(&file.id) {
-            needed_configs.insert(file.first_name());
-        }
-        if file.has_label(HISTORY.name) {
-            let index = last_entries.entry(&file.stack).or_default();
-            *index = file.index.max(*index);
-        }
-    }
-
-    let mut droppable = Vec::new();
-    for file in files {
-        let is_superseded = file.kind == Kind::Config && needed_configs.contains(file.first_name());
-        let is_history = is_superseded || file.has_label(SOURCE.name) || file.revision().is_some();
-        // A deployment adds its entry to the history, then its files, and only then the services that use them.
-        let is_settled = last_entries
-            .get(&*file.stack)
-            .is_some_and(|index| file.index < *index);
-
-        if is_history && is_settled && file.bytes >= DROPPED_BYTES_MIN && !needed.contains(&file.id)
-        {
-            droppable.push(file);
-        }
-    }
-    droppable
-}
-
-/// Returns the secrets and configs that services use, or would use after a plain rollback.
-fn needed_files(store: &Store, files: &[StackFile]) -> BTreeSet<ObjectId> {
-    let mut needed = files_of_services(store);
-    for record in files.iter().filter(|file| file.is_rollback_record()) {
-        needed.extend(specs_in(&record.data(store)).iter().flat_map(file_ids));
-    }
-    needed
 }
 
 /// Returns the secrets and configs in the current and the previous spec of each service.

@@ -11,14 +11,16 @@
 //! This module does not know which images share layers. So it picks one image at a time, and the caller asks again with
 //! the new free space.
 
+use shoal_protocol::stack::Part;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use shoal_protocol::WallTime;
 use shoal_protocol::spec::{ContainerSpec, ServiceSpec};
-use shoal_protocol::{Kind, WallTime};
 
 use super::history;
+use crate::state::stacks;
 use crate::state::store::Store;
 
 pub mod peers;
@@ -123,9 +125,8 @@ pub struct ServiceImages {
     present: BTreeSet<String>,
     /// Specs that rollbacks return to, as JSON.
     previous: Vec<String>,
-    /// The data of the rollback records of stacks, and of their revisions.
-    rollbacks: Vec<Vec<u8>>,
-    revisions: Vec<Vec<u8>>,
+    /// The parts of the records of stacks.
+    parts: Vec<(Part, Vec<u8>)>,
 }
 
 impl GcPolicy {
@@ -174,13 +175,9 @@ impl ServiceImages {
             images.present.extend(images_of(spec));
             images.previous.extend(service.previous_spec.clone());
         }
-        for config in history::stack_files(store, Kind::Config) {
-            if config.is_rollback_record() {
-                images.rollbacks.push(config.data(store));
-            } else if config.revision().is_some() {
-                images.revisions.push(config.data(store));
-            }
-        }
+        images
+            .parts
+            .extend(stacks::all(store).flat_map(|stack| stack.parts));
         Some(images)
     }
 
@@ -193,18 +190,19 @@ impl ServiceImages {
             .iter()
             .filter_map(|json| ServiceSpec::read(json).ok());
         needed.extend(previous.flat_map(|spec| images_of(&spec)));
-        needed.extend(images_in(&self.rollbacks));
 
-        Wanted {
-            needed,
-            in_history: images_in(&self.revisions),
+        let mut in_history = BTreeSet::new();
+        for (part, bytes) in &self.parts {
+            let images = history::specs_in(*part, bytes)
+                .into_iter()
+                .flat_map(|spec| images_of(&spec));
+            match part {
+                Part::Plan | Part::Rollback => needed.extend(images),
+                Part::Revision(_) => in_history.extend(images),
+            }
         }
+        Wanted { needed, in_history }
     }
-}
-
-fn images_in(records: &[Vec<u8>]) -> BTreeSet<String> {
-    let specs = records.iter().flat_map(|data| history::specs_in(data));
-    specs.flat_map(|spec| images_of(&spec)).collect()
 }
 
 /// Returns the names of a container's image that pin its content, so that it can be fetched from any node: a reference

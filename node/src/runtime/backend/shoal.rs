@@ -1,5 +1,7 @@
 //! The backend of shoal's own routes.
 
+use shoal_control::state::stacks;
+use shoal_protocol::stack::StoredStack;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -102,6 +104,11 @@ impl ShoalBackend for NodeBackend {
             control.service_states(is_selected, now.time)
         })
         .await
+    }
+
+    async fn stack(&self, name: String) -> Result<StoredStack, ApiError> {
+        self.read_control(move |control, _| stacks::read(control.store(), &name))
+            .await
     }
 
     async fn stack_releases(&self, stack: String) -> Result<StackReleases, ApiError> {

@@ -14,8 +14,6 @@ use shoal_control::core::{ChangeFeed, Control};
 use shoal_control::task::plan::container_plan;
 use shoal_control::task::{Assignment, NodeIdentity, ServiceAnnotations};
 use shoal_protocol::credentials::token::Role;
-use shoal_protocol::docker_api::FileBody;
-use shoal_protocol::labels::table;
 use shoal_protocol::object::ObjectHead;
 use shoal_protocol::peer::lease::LeaseId;
 use shoal_protocol::spec::{Availability, ModeKind, TaskTemplate};
@@ -89,10 +87,7 @@ impl Object {
         match self {
             Self::Node(node) => node_facts(control, node),
             Self::Service(service) => service_facts(control, service),
-            Self::Other(kind, id) => {
-                let object = control.store().object(kind, id)?;
-                (!is_deployment_lock(object)).then(|| object_facts(object))
-            }
+            Self::Other(kind, id) => control.store().object(kind, id).map(object_facts),
         }
     }
 }
@@ -284,12 +279,6 @@ fn service_facts(control: &Control, service: ServiceId) -> Option<ObjectState> {
         updated: object.updated,
         tracked,
     })
-}
-
-/// Returns true for the config with which a client locks a stack. It is renewed every few seconds, and has no events.
-fn is_deployment_lock(object: &ObjectHead) -> bool {
-    let spec = serde_json::from_str::<FileBody>(&object.spec);
-    spec.is_ok_and(|spec| spec.labels.contains_key(table::LOCKED_BY.name))
 }
 
 fn object_facts(object: &ObjectHead) -> ObjectState {

@@ -39,7 +39,7 @@ fn a_stale_report_does_not_meet_a_condition() {
 fn a_write_is_repeated_only_while_its_conditions_hold() {
     let mut world = with_migration();
     assert_matches!(world.step(), Action::Perform(Operation::Write(_)));
-    world.response = Some(Response::InDoubt);
+    world.response = Some(Response::Retry);
     world.service("db").tasks[0].blocker = Some(Blocker::StaleReport);
     assert_matches!(world.run(60), Action::Wait(Wait::Dependency { .. }));
 

@@ -1,9 +1,10 @@
+use shoal_protocol::ServiceId;
 use shoal_protocol::docker_api::DataCopy;
-use shoal_protocol::stack::{ReleaseState, StackRecord};
+use shoal_protocol::stack::PART_BYTES_MAX;
+use shoal_protocol::stack::{Entry, Part, ReleaseState, StackRecord, StoredStack};
 use shoal_protocol::write::handover::HoldStep;
 use shoal_protocol::write::stack::{Effect, StackChange};
 use shoal_protocol::write::{Write, WriteError, Written};
-use shoal_protocol::{ObjectId, ServiceId};
 
 use super::*;
 
@@ -79,28 +80,23 @@ impl Catalog {
             plan,
             ..StoredPlan::default()
         };
-        let StackChange::Submit {
-            entry,
-            snapshot,
-            plan,
-            ..
-        } = Submission::default().into_change(&stored, ObjectId(1))
-        else {
+        let Ok(StackChange::Submit(submit)) = Submission::default().into_change(&stored) else {
             panic!("nothing is submitted");
         };
         Self {
             observation: Observation {
-                record: StackRecord {
-                    current: entry,
-                    snapshot,
-                    ..StackRecord::default()
+                stack: StoredStack {
+                    record: StackRecord {
+                        history: vec![Entry::default()],
+                        snapshot: submit.snapshot,
+                        ..StackRecord::default()
+                    },
+                    parts: [(Part::Plan, submit.plan)].into(),
                 },
-                plan,
                 states: ServiceStates {
                     has_quorum: true,
                     services,
                 },
-                successor: None,
             },
             executor: Executor::default(),
             loses_holders: false,
@@ -112,7 +108,7 @@ impl Catalog {
     /// Runs the release for this many seconds at most, and returns its state.
     fn run(&mut self, seconds: u64) -> ReleaseState {
         for _ in 0..seconds {
-            if !self.observation.record.is_active() {
+            if self.observation.stack.record.running().is_none() {
                 break;
             }
             self.now = self.now + Duration::from_secs(1);
@@ -121,35 +117,31 @@ impl Catalog {
                     .step(&self.observation, &BTreeMap::new(), self.now)
             {
                 let result = self.write(&write);
-                self.executor.on_written(&write, &result);
+                self.executor.on_written(&result);
                 if self.loses_holders {
                     self.executor = Executor::default();
                 }
             }
         }
-        self.observation.record.current.progress.state
+        self.observation.stack.record.history[0].progress.state
     }
 
     fn write(&mut self, write: &Write) -> Result<Written, WriteError> {
-        let record = &mut self.observation.record;
+        let record = &mut self.observation.stack.record;
         let Write::Stack { change, .. } = write else {
-            self.observation.successor = None;
-            return Ok(Written {
-                index: 0,
-                warnings: Vec::new(),
-            });
+            panic!("{write:?}");
         };
         let StackChange::Advance(advance) = (**change).clone() else {
             panic!("{change:?}");
         };
-        assert_eq!(advance.version, record.version);
+        assert_eq!(advance.last_step, record.last_step);
 
-        record.version += 1;
-        record.current.progress = advance.progress;
+        record.last_step += 1;
+        record.history[0].progress = advance.progress;
         record.snapshot = advance.snapshot;
-        let index = record.version;
+        let index = record.last_step;
         if let Some(plan) = advance.plan {
-            self.observation.plan = plan;
+            self.observation.stack.parts.insert(Part::Plan, plan);
             self.log.push("undo".to_owned());
         }
         self.apply(advance.effect);
@@ -177,7 +169,11 @@ impl Catalog {
                     changes.push(format!("stop {}", service.spec.name));
                 }
             }
-            Effect::None | Effect::Rollback { .. } | Effect::Hold(..) | Effect::CleanUp(_) => {
+            Effect::None
+            | Effect::Rollback { .. }
+            | Effect::Hold(..)
+            | Effect::RemoveObjects(_)
+            | Effect::End(_) => {
                 return;
             }
         }
@@ -190,7 +186,9 @@ impl Catalog {
             .extract_if(.., |service| service.id == id.to_string())
             .next();
         let Some(spec) = spec else {
-            return format!("remove {}", old.unwrap().spec.name);
+            let name = old.unwrap().spec.name;
+            self.observation.stack.record.pruned.insert(name.clone());
+            return format!("remove {name}");
         };
 
         let line = format!(
@@ -206,7 +204,7 @@ impl Catalog {
     }
 
     fn cause(&self) -> &str {
-        &self.observation.record.current.progress.cause
+        &self.observation.stack.record.history[0].progress.cause
     }
 }
 
@@ -258,12 +256,12 @@ fn a_rename_is_handed_over_and_handed_back_once_whichever_holder_takes_each_step
 fn a_copy_is_waited_for_as_long_as_its_client_reports() {
     let mut catalog = with_copy();
     for _ in 0..10 {
-        catalog.observation.record.copies.sequence += 1;
+        catalog.observation.stack.record.copies.sequence += 1;
         assert_eq!(catalog.run(15), ReleaseState::Running);
     }
     assert_eq!(catalog.log, ["stop db"]);
 
-    catalog.observation.record.copies.done = 1;
+    catalog.observation.stack.record.copies.done = 1;
     assert_eq!(catalog.run(10), ReleaseState::Succeeded);
     assert_eq!(catalog.log, ["stop db", "db gets 2"]);
 }
@@ -279,29 +277,9 @@ fn nothing_is_written_after_the_client_of_a_copy_has_died() {
 #[test]
 fn nothing_stops_for_a_copy_that_its_client_has_given_up() {
     let mut catalog = with_copy();
-    catalog.observation.record.copies.error = "interrupted".to_owned();
+    catalog.observation.stack.record.copies.error = "interrupted".to_owned();
     assert_eq!(catalog.run(20), ReleaseState::Undone);
     assert_eq!(catalog.log, ["undo"]);
-}
-
-#[test]
-fn a_pause_counts_against_no_timeout_and_ends_when_the_next_client_dies() {
-    let mut catalog = Catalog::new(&[server("app", "1")], &[server("app", "2")], |plan| {
-        plan.timeout = Some(Duration::from_secs(10));
-    });
-    for index in 0..10 {
-        let holder = "a colleague".to_owned();
-        catalog.observation.successor = Some(Successor {
-            id: ObjectId(2),
-            index,
-            holder,
-        });
-        assert_eq!(catalog.run(20), ReleaseState::Running);
-    }
-    assert!(catalog.log.is_empty());
-
-    assert_eq!(catalog.run(20), ReleaseState::Succeeded);
-    assert!(catalog.observation.record.snapshot.elapsed_ms < 10_000);
 }
 
 #[test]
@@ -311,7 +289,7 @@ fn the_next_holder_continues_the_timeout() {
     });
     catalog.run(1);
     catalog.observation.states.services[0].update = Some(UpdateState::Updating);
-    catalog.observation.record.snapshot.elapsed_ms = 55_000;
+    catalog.observation.stack.record.snapshot.elapsed_ms = 55_000;
     catalog.executor = Executor::default();
 
     catalog.run(8);
@@ -321,7 +299,43 @@ fn the_next_holder_continues_the_timeout() {
 #[test]
 fn a_release_that_cannot_be_read_fails_without_a_write() {
     let mut catalog = with_copy();
-    catalog.observation.plan.truncate(10);
+    catalog.observation.stack.parts.clear();
     assert_eq!(catalog.run(1), ReleaseState::Failed);
     assert!(catalog.log.is_empty());
+}
+
+#[test]
+fn two_hundred_ordinary_services_fit_into_a_plan() {
+    // Each has a digest, and 25 variables of which three are random.
+    let random = |seed: String| format!("{:032x}", new_service_id(0, &seed).0);
+    let service = |number: u32, version: u32| {
+        let shared =
+            (0..22).map(|name| format!("SETTING_NUMBER_{name}=a value of service {number}"));
+        let keys = (0..3).map(|name| format!("KEY_{name}={}", random(format!("{number} {name}"))));
+        let digest = [0, 1]
+            .map(|half| random(format!("{number} {version} {half}")))
+            .concat();
+        let image = format!("registry.test/team/service-{number}:{version}@sha256:{digest}");
+        spec(
+            &format!("s{number}"),
+            &image,
+            &[(
+                "/TaskTemplate/ContainerSpec/Env",
+                Value::from_iter(shared.chain(keys)),
+            )],
+        )
+    };
+
+    let submit = |count: u32| {
+        let mut world = World::new(&Vec::from_iter((0..count).map(|number| service(number, 1))));
+        for number in 0..count {
+            world.change(service(number, 2));
+        }
+        Submission::default().into_change(&StoredPlan {
+            plan: world.plan,
+            ..StoredPlan::default()
+        })
+    };
+    assert_matches!(submit(200), Ok(StackChange::Submit(submit)) if submit.plan.len() < PART_BYTES_MAX / 2);
+    assert_eq!(submit(501), Err(TooLarge::Services(501)));
 }

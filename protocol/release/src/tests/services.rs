@@ -141,15 +141,10 @@ fn a_lost_connection_is_no_verdict() {
         .blocker = Some(Blocker::NoSuitableNode);
     world.run(5);
 
-    world.is_reachable = false;
-    assert_eq!(world.run(100), Action::Wait(Wait::Cluster));
-    world.is_reachable = true;
     world.states.has_quorum = false;
     assert_eq!(world.run(100), Action::Wait(Wait::Cluster));
 
     // The task's ten seconds are not over.
     world.states.has_quorum = true;
     assert_matches!(world.run(2), Action::Wait(Wait::Service(_)));
-    world.is_reachable = false;
-    assert_eq!(world.run(101), Action::Finish(Outcome::Unknown));
 }

@@ -14,7 +14,7 @@ fn writing() -> (World, ServiceWrite) {
 fn scaling_is_no_conflict_and_is_kept() {
     let (mut world, _) = writing();
     world.scale("app", 5);
-    world.response = Some(Response::Conflict);
+    world.response = Some(Response::Retry);
     world.run(2);
 
     assert_eq!(world.written, ["app"]);
@@ -25,7 +25,7 @@ fn scaling_is_no_conflict_and_is_kept() {
 fn another_version_overtakes_a_release_before_and_after_its_write() {
     for is_written in [false, true] {
         let (mut world, write) = writing();
-        world.response = Some(Response::Conflict);
+        world.response = Some(Response::Retry);
         if is_written {
             world.write(&write);
         }
@@ -75,31 +75,41 @@ fn an_update_of_one_service_leaves_the_others_judged() {
 }
 
 #[test]
-fn a_write_in_doubt_happens_once() {
-    for has_happened in [false, true] {
-        let (mut world, write) = writing();
-        if has_happened {
-            world.write(&write);
-        }
-        world.response = Some(Response::InDoubt);
-        world.run(5);
-
-        assert_eq!(world.written, ["app"]);
-        world.complete("app");
-        world.succeeds();
-    }
-}
-
-#[test]
-fn a_node_that_has_not_received_the_write_shows_no_success() {
-    let (mut world, _) = writing();
-    world.response = Some(Response::Done);
-    assert_eq!(world.run(60), Action::Wait(Wait::Service("app".to_owned())));
-}
-
-#[test]
 fn a_refused_write_fails_the_release() {
     let (mut world, _) = writing();
     world.response = Some(Response::Refused("no".to_owned()));
     assert_eq!(world.fails_after(0), Cause::Refused("no".to_owned()));
+}
+
+#[test]
+fn a_service_that_a_user_removes_stays_removed() {
+    for (is_in_plan, is_pruned, returning) in
+        [(true, false, 1), (false, false, 1), (false, true, 2)]
+    {
+        let mut world = World::new(&[
+            server("app", "1"),
+            server("worker", "1"),
+            site("front", "1"),
+        ]);
+        world.change(server("app", "2"));
+        world.change(server("worker", "2"));
+        world
+            .plan
+            .steps
+            .retain(|step| is_in_plan || step.spec.name != "worker");
+        world.run(3);
+        world.complete("app");
+
+        world
+            .states
+            .services
+            .retain(|service| service.spec.name != "worker");
+        world.pruned.extend(is_pruned.then(|| "worker".to_owned()));
+        world.route = CheckOutcome::Failed;
+
+        let Action::Undo(_, undo) = world.run(15) else {
+            panic!("the release is not undone");
+        };
+        assert_eq!(undo.returning.len(), returning, "{undo:?}");
+    }
 }

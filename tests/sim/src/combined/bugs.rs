@@ -6,7 +6,7 @@ use shoal_protocol::TaskState;
 use shoal_protocol::docker_api::{Blocker, ServiceStates};
 use shoal_protocol::labels::table::MIGRATION;
 use shoal_protocol::spec::guard;
-use shoal_release::{Change, Plan, RouteRules};
+use shoal_release::{Plan, Purpose, RouteRules, StackState};
 
 use super::stack::Service;
 
@@ -23,6 +23,16 @@ pub enum Bug {
     StaleReportIsTrusted,
     /// The old task of a site stops as soon as its successor runs.
     OldTaskStopsEarly,
+    /// A successor does not judge the services that its predecessor has written.
+    SuccessorJudgesOnlyItsOwn,
+    /// A successor does not undo them.
+    SuccessorUndoesOnlyItsOwn,
+    /// A deployment with `--service` supersedes a release that has other services left to write.
+    RemainingStepsAreDropped,
+    /// A submission is accepted whichever version it was planned from.
+    OutdatedPlanIsAccepted,
+    /// The history does not have a command before its submission.
+    BeginningIsNotStored,
     /// Nodes do not report their volumes, so the cluster does not know where data is.
     VolumesAreUnknown,
     /// A prune removes each volume that no container uses.
@@ -33,10 +43,11 @@ pub enum Bug {
 
 impl Bug {
     pub(super) fn distort_plan(self, plan: &mut Plan) {
-        let front = plan.step(&Service::Front.name());
-        let is_front_kept = front.is_some_and(|step| step.change == Change::Keep);
-        let is_rollback = plan.steps.iter().all(|step| step.dependencies.is_empty());
-        if self == Self::RollbackSkipsOtherRoutes && is_rollback && is_front_kept {
+        let front = plan.step(Service::Front.name());
+        if self == Self::RollbackSkipsOtherRoutes
+            && plan.purpose == Purpose::Rollback
+            && front.is_none()
+        {
             plan.routes = RouteRules::default();
         }
 
@@ -48,6 +59,18 @@ impl Bug {
                 spec.labels
                     .insert(guard::UPDATE.to_owned(), guard::AUTO.to_owned());
             }
+        }
+    }
+
+    pub(super) fn distort_record(self, record: &mut StackState) {
+        let Some(running) = &mut record.running else {
+            return;
+        };
+        match self {
+            Self::SuccessorJudgesOnlyItsOwn => running.written.clear(),
+            Self::SuccessorUndoesOnlyItsOwn => record.unproven.clear(),
+            Self::RemainingStepsAreDropped => running.remaining.clear(),
+            _ => {}
         }
     }
 

@@ -77,8 +77,8 @@ impl Holders {
             life,
             ..Runner::default()
         });
-        if let Some((request, write)) = &runner.request {
-            runner.executor.on_written(write, sim.response(*request)?);
+        if let Some((request, _)) = &runner.request {
+            runner.executor.on_written(sim.response(*request)?);
             runner.request = None;
         }
 
@@ -88,7 +88,7 @@ impl Holders {
         )]);
         match runner.executor.step(&observation, &checks, now) {
             Work::Write(write) => runner.request = Some((sim.request(host, write.clone()), write)),
-            Work::Pull(_) => unreachable!("each service runs a task"),
+            Work::Pull(_) => runner.executor.on_pulled(Ok(())),
             Work::Wait => {}
         }
         runner.request.clone()

@@ -1,16 +1,17 @@
 //! The same release again and again, interrupted after its first step, then after its second, and so on to its last.
 //!
 //! The seed chooses the kind of release, and who dies. Sixteen consecutive seeds have all combinations. The client that has
-//! submitted a release takes no part in it, so the one that dies is the next, which has locked the stack.
+//! submitted a release takes no part in it, so the one that dies is the next, which has begun its command.
 
 use std::time::Duration;
 
 use rand::RngExt;
 use shoal_protocol::stack::ReleaseState;
 
+use super::client::{Client, Intent};
 use super::faults::ActiveFaults;
 use super::stack::Service;
-use super::{RECOVERY_SECONDS, World, client};
+use super::{RECOVERY_SECONDS, World};
 use crate::{Invariant, Options, Program, Report, Sim, Situation};
 
 pub(crate) const REQUIRED: &[Situation] = &[
@@ -107,8 +108,8 @@ impl World {
         } else {
             Program::Good
         };
-        let draft = self.releases.user.deployment(backend);
-        self.releases.begin_draft(&mut self.sim, draft);
+        let wish = self.releases.user.deployment(backend);
+        self.releases.begin_wish(&mut self.sim, wish);
         if matches!(release, Release::Good | Release::Bad) {
             return true;
         }
@@ -117,11 +118,11 @@ impl World {
         }
 
         let schema = &mut self.releases.visitors.schema;
-        let draft = self
+        let wish = self
             .releases
             .user
             .rollback(schema, || release == Release::BadRollback);
-        self.releases.begin_draft(&mut self.sim, draft);
+        self.releases.begin_wish(&mut self.sim, wish);
         true
     }
 
@@ -138,7 +139,9 @@ impl World {
             ReleaseState::Running
             | ReleaseState::Undoing
             | ReleaseState::Failed
-            | ReleaseState::Superseded => Invariant::Converges,
+            | ReleaseState::Superseded
+            | ReleaseState::Begun
+            | ReleaseState::Abandoned => Invariant::Converges,
         };
 
         let detail =
@@ -153,7 +156,10 @@ impl Victim {
             Self::HolderDaemon => faults.crash_daemon(sim, holder),
             Self::HolderMachine => faults.cut_power(sim, holder),
             Self::AllMachines => (0..sim.len()).for_each(|host| faults.cut_power(sim, host)),
-            Self::NextClient => drop(sim.request(holder, client::create_lock(sim.now))),
+            Self::NextClient => {
+                let next = Client::new(sim.now.0 << 8, holder, Intent::Remove);
+                sim.request(holder, next.beginning());
+            }
         }
     }
 }

@@ -27,7 +27,7 @@ impl Migrations {
 
         for (index, host) in sim.hosts.iter().enumerate() {
             for container in host.containers.values() {
-                if container.plan.service != Service::Migration.id()
+                if container.plan.service_name != Service::Migration.name()
                     || container.state == State::Created
                 {
                     continue;

@@ -7,7 +7,7 @@ use shoal_release::{Cause, Failure};
 
 use super::migrations::Migrations;
 use super::stack::{Service, Version, Versions};
-use super::user::Draft;
+use super::user::Wish;
 use super::visitors::Schema;
 use crate::program::{MIGRATION_TIME, SLOW_START};
 use crate::{Invariant, Program, Sim};
@@ -40,8 +40,8 @@ pub(super) struct Oracle {
 }
 
 impl Oracle {
-    pub(super) fn new(draft: &Draft, served: &Versions, schema: &Schema) -> Self {
-        let versions = &draft.versions;
+    pub(super) fn new(wish: &Wish, served: &Versions, schema: &Schema) -> Self {
+        let versions = &wish.versions;
         let mut culprits = Vec::from_iter(Service::ALL);
         culprits.retain(|service| {
             let version = versions[service];
@@ -93,7 +93,7 @@ impl Oracle {
             Service::Backend | Service::Worker => self
                 .migration
                 .is_none_or(|version| migrations.has_completed(version)),
-            Service::Database | Service::Queue | Service::Front => true,
+            Service::Database | Service::Queue | Service::Job | Service::Front => true,
         };
         if !is_met {
             let detail = format!("{service:?} is written without what it needs");
@@ -187,7 +187,7 @@ pub(super) fn check_versions(sim: &mut Sim, versions: &Versions, is_enough: fn(&
         let running = Vec::from_iter(processes.map(|(_, process)| Version::of(&process.plan.spec)));
         let are_reported = Vec::from_iter(running.iter().map(|running| running == version));
 
-        if *service != Service::Migration && !is_enough(&are_reported) {
+        if !matches!(service, Service::Migration | Service::Job) && !is_enough(&are_reported) {
             let detail = format!("{service:?} runs {running:?}, not {version:?}");
             sim.violate(Invariant::ReportedVersionRuns, detail);
         }

@@ -1,21 +1,22 @@
-//! Runs the user's releases one at a time, as the lock of a stack does, and has an [`Oracle`] watch each.
+//! Runs the user's releases one at a time,  and has an [`Oracle`] watch each.
 
 use rand::RngExt;
 use rand::rngs::StdRng;
 use shoal_protocol::docker_api::ServiceStates;
-use shoal_protocol::stack::{ReleaseState, StackRecord};
+use shoal_protocol::spec::ServiceSpec;
+use shoal_protocol::stack::{ReleaseProgress, ReleaseState};
 use shoal_protocol::write::stack::{Advance, Effect};
 use shoal_protocol::{TaskState, Time};
 use shoal_release::report::{Diagnosis, Event, Report};
-use shoal_release::{Cause, CheckOutcome, Failure, Step, StoredPlan};
+use shoal_release::{Cause, Failure, Step, StoredPlan, part};
 
-use super::client::{self, Client};
+use super::client::{Client, Intent};
 use super::holders::Holders;
 use super::migrations::Migrations;
 use super::oracle::{self, Oracle};
-use super::plans::{self, Snapshot};
-use super::stack::{self, FIRST_RELEASE, PASSWORDS, Service, Stack, Version, Versions};
-use super::user::{Draft, Kind, User};
+use super::snapshot;
+use super::stack::{self, PASSWORDS, Service, Stack, Version, Versions};
+use super::user::{Kind, User, Wish};
 use super::visitors::Visitors;
 use crate::{Invariant, Program, Sim, Situation, Wanted, trace};
 
@@ -40,7 +41,7 @@ pub(super) struct Releases {
 /// A command without a result.
 #[derive(Debug)]
 struct Command {
-    draft: Draft,
+    wish: Wish,
     client: Client,
     oracle: Oracle,
     /// The number of its events that the user has seen.
@@ -62,7 +63,7 @@ impl Releases {
             user: User::new(),
             visitors: Visitors::default(),
             holders: Holders::default(),
-            next_id: FIRST_RELEASE,
+            next_id: 1,
             last_result: ReleaseState::default(),
             current: None,
             outage: None,
@@ -77,10 +78,10 @@ impl Releases {
             return scale_backend(sim, peer, random.random_range(1..=4));
         }
         if sim.now >= self.quiet_from
-            && let Some(states) = snapshot(sim, peer)
+            && let Some(states) = settled_states(sim, peer)
         {
-            let draft = self.user.draw(&mut self.visitors.schema, random);
-            self.run(sim, peer, draft, &states);
+            let wish = self.user.draw(&mut self.visitors.schema, random);
+            self.run(sim, peer, wish, &states);
         }
     }
 
@@ -89,16 +90,17 @@ impl Releases {
         if self.current.is_none()
             && self.user.needs_repair
             && sim.now >= self.quiet_from
-            && let Some(states) = snapshot(sim, 0)
+            && let Some(states) = settled_states(sim, 0)
         {
-            self.run(sim, 0, self.user.repair(), &states);
+            let wish = self.user.repair();
+            self.run(sim, 0, wish, &states);
         }
     }
 
     /// Begins a certain release in a cluster that has recovered.
-    pub(super) fn begin_draft(&mut self, sim: &mut Sim, draft: Draft) {
-        let states = snapshot(sim, 0).expect("the cluster has recovered");
-        self.run(sim, 0, draft, &states);
+    pub(super) fn begin_wish(&mut self, sim: &mut Sim, wish: Wish) {
+        let states = settled_states(sim, 0).expect("the cluster has recovered");
+        self.run(sim, 0, wish, &states);
     }
 
     /// Returns true while a command has no result.
@@ -106,25 +108,26 @@ impl Releases {
         self.current.is_some()
     }
 
-    fn run(&mut self, sim: &mut Sim, peer: usize, draft: Draft, states: &ServiceStates) {
-        let snapshot = Snapshot {
-            states,
-            store: sim.hosts[peer].store(),
-            is_site_working: CheckOutcome::of(self.visitors.check(sim, peer).as_ref())
-                == CheckOutcome::Passed,
-        };
-        let served = &self.user.served;
-        let mut plan = plans::of_draft(&draft, served, &self.stack, &snapshot);
-        if let Some(bug) = sim.options.bug {
-            bug.distort_plan(&mut plan);
+    fn run(&mut self, sim: &mut Sim, peer: usize, wish: Wish, states: &ServiceStates) {
+        // The file has the number of replicas that a colleague has chosen.
+        if let Some(replicas) = snapshot::find(states, Service::Backend)
+            .and_then(|backend| backend.spec.tasks_at_once())
+        {
+            self.stack.replicas.insert(Service::Backend, replicas);
         }
+        let intent = match wish.kind {
+            Kind::Deployment | Kind::Repair => {
+                Intent::Deploy(Box::new(self.stack.file(&wish.versions)), None)
+            }
+            Kind::Rollback => Intent::Rollback,
+        };
 
         trace::at(sim.now.0, peer);
-        tracing::info!(?draft, "a release begins");
+        tracing::info!(?wish, "a release begins");
         self.current = Some(Command {
-            client: Client::new(self.next_id, peer, plan),
-            oracle: Oracle::new(&draft, served, &self.visitors.schema),
-            draft,
+            client: Client::new(self.next_id, peer, intent),
+            oracle: Oracle::new(&wish, &self.user.served, &self.visitors.schema),
+            wish,
             seen: 0,
             undo: None,
         });
@@ -165,26 +168,31 @@ impl Releases {
         command.oracle.is_calm &= is_calm;
         // A repair may begin with a site that is down.
         let outage = self.outage.as_deref();
-        let outage = outage.filter(|_| command.draft.kind != Kind::Repair);
+        let outage = outage.filter(|_| command.wish.kind != Kind::Repair);
         command.oracle.step(sim, outage);
 
-        if let Some(record) = command.client.step(sim) {
+        if let Some((entry, record)) = command.client.step(sim, &self.visitors) {
             let report: Report =
                 serde_json::from_str(&record.snapshot.report).expect("the report is readable");
             for event in report.events.iter().skip(command.seen) {
                 on_event(sim, &command, event);
             }
             command.seen = command.seen.max(report.events.len());
-            if !record.is_active() {
-                return self.finish(sim, command, &record, &report);
+            if !entry.progress.state.is_active() {
+                return self.finish(sim, command, &entry.progress, &report);
             }
         }
         self.current = Some(command);
     }
 
     /// Lets the user believe the stored result.
-    fn finish(&mut self, sim: &mut Sim, command: Command, record: &StackRecord, report: &Report) {
-        let progress = &record.current.progress;
+    fn finish(
+        &mut self,
+        sim: &mut Sim,
+        command: Command,
+        progress: &ReleaseProgress,
+        report: &Report,
+    ) {
         tracing::info!(?progress, "a release ends");
         let oracle = &command.oracle;
         self.quiet_from = sim.now + oracle.aftermath();
@@ -197,12 +205,12 @@ impl Releases {
 
         match (progress.state, report.diagnosis()) {
             (ReleaseState::Succeeded, None) => {
-                oracle.on_success(sim, &command.draft.versions);
-                sim.cover(self.kind_of_success(&command.draft));
-                self.user.on_success(command.draft);
+                oracle.on_success(sim, &command.wish.versions);
+                sim.cover(self.kind_of_success(&command.wish));
+                self.user.on_success(command.wish);
             }
             (ReleaseState::Undone, Some(diagnosis)) => {
-                sim.cover(match command.draft.kind {
+                sim.cover(match command.wish.kind {
                     Kind::Rollback => Situation::RollbackUndone,
                     Kind::Deployment | Kind::Repair => Situation::ReleaseUndone,
                 });
@@ -223,12 +231,12 @@ impl Releases {
         }
     }
 
-    fn kind_of_success(&self, draft: &Draft) -> Situation {
+    fn kind_of_success(&self, wish: &Wish) -> Situation {
         let password = |versions: &Versions| versions[&Service::Database].password;
-        let mut versions = draft.versions.values();
-        if draft.kind == Kind::Rollback {
+        let mut versions = wish.versions.values();
+        if wish.kind == Kind::Rollback {
             Situation::RollbackCompleted
-        } else if password(&draft.versions) != password(&self.user.served) {
+        } else if password(&wish.versions) != password(&self.user.served) {
             Situation::PasswordRotated
         } else if versions.any(|version| version.program == Program::Slow) {
             Situation::SlowReleaseCompleted
@@ -240,7 +248,7 @@ impl Releases {
     /// Returns why the stack is not as the user was told: a command has no result, a task is missing or a visitor fails.
     pub(super) fn unsettled(&self, sim: &Sim) -> Option<String> {
         if let Some(command) = &self.current {
-            return Some(format!("{:?} has no result", command.draft));
+            return Some(format!("{:?} has no result", command.wish));
         }
         if self.user.needs_repair {
             return Some("the stack is not repaired".to_owned());
@@ -261,7 +269,7 @@ impl Command {
     fn on_step(&mut self, sim: &mut Sim, advance: &Advance, migrations: &mut Migrations) {
         if let Some(plan) = &advance.plan {
             self.undo = Some(
-                StoredPlan::decode(plan)
+                part::decode::<StoredPlan>(plan)
                     .expect("the plan is readable")
                     .plan
                     .steps,
@@ -274,10 +282,14 @@ impl Command {
         };
 
         migrations.step(sim);
-        for service in Service::ALL {
-            if write.changes.iter().any(|change| change.id == service.id()) {
-                self.oracle.on_write(sim, service, migrations);
-            }
+        for json in write
+            .changes
+            .iter()
+            .filter_map(|change| change.spec.as_ref())
+        {
+            let spec = ServiceSpec::read(json).expect("the spec is valid");
+            self.oracle
+                .on_write(sim, Service::named(&spec.name), migrations);
         }
     }
 
@@ -286,7 +298,7 @@ impl Command {
         let mut left = served.clone();
         for (name, _) in diagnosis.undo.iter().flat_map(|undo| &undo.staying) {
             let service = Service::named(name);
-            left.insert(service, self.draft.versions[&service]);
+            left.insert(service, self.wish.versions[&service]);
         }
         for spec in self.undo.iter().flatten().map(|step| &step.spec) {
             left.insert(
@@ -335,9 +347,9 @@ fn on_failure(sim: &mut Sim, command: &Command, causes: &[Cause]) {
 }
 
 /// Reads the stack through a peer; `None` if a command would wait, for a quorum or for the end of a migration.
-fn snapshot(sim: &Sim, peer: usize) -> Option<ServiceStates> {
-    let states = client::observe(sim, peer).filter(|states| states.has_quorum)?;
-    let is_migrating = client::find(&states, Service::Migration).is_some_and(|migration| {
+fn settled_states(sim: &Sim, peer: usize) -> Option<ServiceStates> {
+    let states = snapshot::observe(sim, peer).filter(|states| states.has_quorum)?;
+    let is_migrating = snapshot::find(&states, Service::Migration).is_some_and(|migration| {
         let mut tasks = migration.tasks.iter();
         tasks.any(|task| {
             task.is_wanted()
@@ -345,43 +357,43 @@ fn snapshot(sim: &Sim, peer: usize) -> Option<ServiceStates> {
         })
     });
 
-    // The lock is a write, so the peer has all earlier ones.
-    let index = |host: usize, service: Service| {
-        let object = sim.hosts[host].control()?.store().service(service.id())?;
-        Some(object.index)
-    };
-    let is_behind = (0..sim.len()).any(|host| {
-        let mut services = Service::ALL.into_iter();
-        services.any(|service| index(host, service) > index(peer, service))
-    });
+    // A command begins with a write, so its peer has all earlier ones.
+    let index = |host: usize| Some(sim.hosts[host].control()?.store().last_index());
+    let is_behind = (0..sim.len()).any(|host| index(host) > index(peer));
     (!is_migrating && !is_behind).then_some(states)
 }
 
 fn scale_backend(sim: &mut Sim, peer: usize, replicas: u64) {
-    let states = client::observe(sim, peer).unwrap_or_default();
-    let Some(backend) = client::find(&states, Service::Backend) else {
+    let states = snapshot::observe(sim, peer).unwrap_or_default();
+    let Some(backend) = snapshot::find(&states, Service::Backend) else {
         return;
     };
 
     let mut spec = backend.spec.clone();
     spec.mode.replicated.get_or_insert_default().replicas = Some(replicas);
     let spec = serde_json::to_value(spec).expect("a spec has only string keys");
-    let write = crate::update(Service::Backend.id(), backend.index, &spec);
+    let write = crate::update(
+        backend.id.parse().expect("it is an identifier"),
+        backend.index,
+        &spec,
+    );
     tracing::info!(replicas, "a colleague scales the backend");
     sim.request(peer, write);
     sim.cover(Situation::ScaledDuringRelease);
 }
 
 /// Returns the number of tasks that each service should run.
-fn wanted(sim: &Sim) -> Wanted {
+pub(super) fn wanted(sim: &Sim) -> Wanted {
     let mut wanted = Wanted::new();
-    for service in Service::ALL {
-        let spec = sim
-            .store()
-            .and_then(|store| store.service_spec(service.id()));
-        let replicas = spec.and_then(|spec| spec.tasks_at_once());
-        let replicas = replicas.filter(|_| service != Service::Migration);
-        wanted.insert(service.id(), replicas.unwrap_or(0));
+    for (id, _, spec) in sim.store().into_iter().flat_map(|store| store.services()) {
+        let keeps_running = !matches!(
+            Service::named(&spec.name),
+            Service::Migration | Service::Job
+        );
+        wanted.insert(
+            id,
+            spec.tasks_at_once().filter(|_| keeps_running).unwrap_or(0),
+        );
     }
     wanted
 }

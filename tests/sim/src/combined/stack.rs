@@ -1,27 +1,21 @@
-//! The services of the scenario, with the settings that `shoal stack deploy` gives them.
+//! The services of the scenario, and their Compose file.
 
 use std::collections::BTreeMap;
-use std::sync::LazyLock;
+use std::io::ErrorKind;
 
 use rand::RngExt;
 use rand::rngs::StdRng;
 use serde_json::{Value, json};
 use shoal_protocol::labels::table;
-use shoal_protocol::spec::{
-    ContainerSpec, LABEL_STACK, ServiceSpec, guard, image_volumes, node_loss,
-};
+use shoal_protocol::spec::{ContainerSpec, node_loss};
 use shoal_protocol::write::Write;
-use shoal_protocol::{Kind, ObjectId, ServiceId};
-use shoal_release::{Dependency, Need, OnFailure, new_service_id};
+use shoal_protocol::{Kind, ObjectId};
 
 use crate::containers::Container;
 use crate::{Program, Sim};
 
 /// The name of the stack.
 pub(super) const STACK: &str = "shop";
-
-/// The identifier of the release that creates the services.
-pub(super) const FIRST_RELEASE: u64 = 1;
 
 /// The volume of [`Service::Database`].
 pub(super) const VOLUME: &str = "db";
@@ -32,8 +26,8 @@ pub(super) const ROUTE: &str = "shop.test";
 /// Number of the secrets that a run can use as the database's password.
 pub(super) const PASSWORDS: u64 = 4;
 
-/// Seconds that [`Service::Worker`] gets to finish its job.
-const WORKER_GRACE: u64 = 100;
+/// Time that [`Service::Worker`] gets to finish its job.
+const WORKER_GRACE: &str = "100s";
 
 /// The services, in the order of their dependencies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -44,6 +38,8 @@ pub(super) enum Service {
     Queue,
     /// Runs once before each new backend or worker.
     Migration,
+    /// Has a schedule that is never due, so only its spec shows its version.
+    Job,
     /// Stateless, without a route. It fails its requests while it cannot log in to the database.
     Backend,
     /// Listens on no port, and is slow to stop.
@@ -53,24 +49,32 @@ pub(super) enum Service {
 }
 
 impl Service {
-    pub(super) const ALL: [Self; 6] = [
+    pub(super) const ALL: [Self; 7] = [
         Self::Database,
         Self::Queue,
         Self::Migration,
+        Self::Job,
         Self::Backend,
         Self::Worker,
         Self::Front,
     ];
 
-    pub(super) fn id(self) -> ServiceId {
-        static IDS: LazyLock<[ServiceId; 6]> = LazyLock::new(|| {
-            Service::ALL.map(|service| new_service_id(FIRST_RELEASE, &service.name()))
-        });
-        IDS[self as usize]
+    /// Returns its name in the cluster.
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Database => "shop_database",
+            Self::Queue => "shop_queue",
+            Self::Migration => "shop_migration",
+            Self::Job => "shop_job",
+            Self::Backend => "shop_backend",
+            Self::Worker => "shop_worker",
+            Self::Front => "shop_front",
+        }
     }
 
-    pub(super) fn name(self) -> String {
-        format!("{self:?}").to_lowercase()
+    /// Returns its name in the file.
+    fn key(self) -> &'static str {
+        self.name().trim_prefix("shop_")
     }
 
     pub(super) fn named(name: &str) -> Self {
@@ -85,6 +89,7 @@ impl Service {
             Self::Queue => &[Program::WithImageVolume],
             Self::Migration => &[Program::Migration],
             Self::Backend | Self::Front => &[Program::Good, Program::Good, Program::Slow],
+            Self::Job => &[Program::Job],
             Self::Worker => &[Program::Worker],
         }
     }
@@ -93,7 +98,7 @@ impl Service {
     pub(super) fn bad_programs(self) -> &'static [Program] {
         use Program::{Crashing, CrashingLate, Exiting, Failing, Hanging, NeverListening};
         match self {
-            Self::Queue => &[],
+            Self::Queue | Self::Job => &[],
             Self::Database | Self::Migration => &[Crashing],
             Self::Worker => &[Crashing, Exiting],
             Self::Backend | Self::Front => &[
@@ -109,46 +114,13 @@ impl Service {
         }
     }
 
-    /// Returns what the service waits for in a deployment, as its `depends_on` says.
-    pub(super) fn dependencies(self) -> Vec<Dependency> {
-        let needs: &[(Self, Need)] = match self {
-            Self::Database | Self::Queue => &[],
-            Self::Migration => &[
-                (Self::Database, Need::Healthy),
-                (Self::Database, Need::NewVersion),
-            ],
-            Self::Backend | Self::Worker => &[
-                (Self::Migration, Need::Completed),
-                (Self::Database, Need::NewVersion),
-            ],
-            Self::Front => &[(Self::Backend, Need::NewVersion)],
-        };
-
-        let dependencies = needs.iter().map(|(service, need)| Dependency {
-            service: service.name(),
-            need: *need,
-            is_required: true,
-        });
-        dependencies.collect()
-    }
-
-    pub(super) fn on_failure(self) -> OnFailure {
-        match self {
-            Self::Database => OnFailure::Stateful,
-            Self::Migration => OnFailure::RanOnce,
-            Self::Queue | Self::Backend | Self::Worker | Self::Front => {
-                OnFailure::ReturnIfStateless
-            }
-        }
-    }
-
     /// Returns the service's running containers, each with its host.
     pub(super) fn processes(self, sim: &Sim) -> Vec<(usize, &Container)> {
         let mut processes = Vec::new();
         for (index, host) in sim.hosts.iter().enumerate() {
             let own = host
                 .running_containers()
-                .filter(|container| container.plan.service == self.id());
+                .filter(|container| container.plan.service_name == self.name());
             processes.extend(own.map(|container| (index, container)));
         }
         processes
@@ -179,7 +151,7 @@ impl Version {
         }
     }
 
-    /// Reads the version from a spec that [`Stack::spec`] has made.
+    /// Reads the version from a spec that [`Stack::file`] has made.
     pub(super) fn of(container: &ContainerSpec) -> Self {
         let variable = |name: &str| {
             let mut entries = container.env.iter();
@@ -200,7 +172,7 @@ impl Version {
 }
 
 /// What the user has chosen once for all versions.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct Stack {
     pub(super) replicas: BTreeMap<Service, u64>,
     /// True if the database fails over without an operator.
@@ -210,7 +182,7 @@ pub(super) struct Stack {
 impl Stack {
     pub(super) fn draw(random: &mut StdRng) -> Self {
         let replicas = Service::ALL.map(|service| match service {
-            Service::Database | Service::Queue | Service::Migration => (service, 1),
+            Service::Database | Service::Queue | Service::Migration | Service::Job => (service, 1),
             Service::Worker => (service, random.random_range(1..=2)),
             Service::Backend | Service::Front => (service, random.random_range(1..=4)),
         });
@@ -220,72 +192,85 @@ impl Stack {
         }
     }
 
-    /// Returns the spec of a version, as clients see it.
-    pub(super) fn spec(&self, service: Service, version: Version) -> ServiceSpec {
-        // A published port shows which backends get new connections. The service's name leads to the same ones.
-        let port = if service == Service::Backend { 8000 } else { 0 };
-        let mut spec = crate::spec(&service.name(), self.replicas[&service], port);
-        spec["TaskTemplate"]["ContainerSpec"] = container(service, version);
-        spec["Labels"][guard::UPDATE] = guard::AUTO.into();
+    /// Returns the Compose file with these versions, as the client reads it.
+    pub(super) fn file(&self, versions: &Versions) -> shoal_compose::Stack {
+        let mut file = json!({"volumes": {VOLUME: {"name": VOLUME}}});
+        for (&service, &version) in versions {
+            file["services"][service.key()] = self.service(service, version);
+        }
+        for number in 0..PASSWORDS {
+            file["secrets"][secret_name(number)] = json!({"external": true});
+        }
 
-        match service {
+        let read_file = |path: &str| {
+            path.ends_with(".yml")
+                .then(|| file.to_string().into())
+                .ok_or(ErrorKind::NotFound.into())
+        };
+        let request = shoal_compose::Request {
+            files: &["/shop/compose.yml".to_owned()],
+            env_files: &[],
+            profiles: &[],
+            name: Some(STACK),
+            project_directory: None,
+            working_directory: "/shop",
+            environment: &BTreeMap::new(),
+            interpolates: true,
+            read_file: &read_file,
+        };
+        let (mut stack, _) = shoal_compose::stack(&request).expect("the file is valid");
+
+        // Requests find their way by the routing tables alone.
+        stack.networks.clear();
+        for service in &mut stack.services {
+            service.spec.task_template.networks.clear();
+        }
+        stack
+    }
+
+    fn service(&self, service: Service, version: Version) -> Value {
+        let secrets = json!([{"source": secret_name(version.password), "target": "password"}]);
+        let after_migration = json!({
+            "migration": {"condition": "service_completed_successfully"},
+            "database": {"condition": "service_started"},
+        });
+
+        let mut entry = match service {
             Service::Database => {
-                spec["Labels"][table::STANDBY.name] = "1m".into();
-                if self.fails_over {
-                    spec["Labels"][node_loss::ON_NODE_LOSS] = node_loss::PROMOTE.into();
-                }
+                json!({"volumes": [format!("{VOLUME}:/data")], "secrets": secrets})
             }
-            Service::Queue => {
-                spec["Labels"][image_volumes::IMAGE_VOLUMES] = image_volumes::KEEP.into();
-            }
+            Service::Queue => json!({}),
             Service::Migration => {
-                spec["Labels"] = json!({table::MIGRATION.name: "true"});
-                spec["TaskTemplate"]["RestartPolicy"] = json!({"Condition": "none"});
-                spec["UpdateConfig"] = json!({"Parallelism": 1, "FailureAction": "continue"});
+                json!({"restart": "no", "depends_on": {"database": {"condition": "service_healthy"}}})
             }
-            Service::Backend => add_guard(&mut spec),
-            Service::Worker => {}
-            Service::Front => {
-                spec["Labels"] = json!({"shoal.http.80": ROUTE, "shoal.http.80.tls": "off"});
-                add_guard(&mut spec);
+            Service::Job => {
+                json!({"deploy": {"mode": "replicated-job", "labels": {"shoal.schedule": "0 0 29 2 *"}}})
+            }
+            // A published port shows which backends get new connections. The service's name leads to the same ones.
+            Service::Backend => {
+                json!({"ports": ["8000:80"], "secrets": secrets, "depends_on": after_migration})
+            }
+            Service::Worker => {
+                json!({"restart": "always", "stop_grace_period": WORKER_GRACE, "depends_on": after_migration})
+            }
+            Service::Front => json!({
+                "depends_on": ["backend"],
+                "deploy": {"labels": {"shoal.http.80": ROUTE, "shoal.http.80.tls": "off"}},
+            }),
+        };
+        if service == Service::Database {
+            entry["deploy"]["labels"][table::STANDBY.name] = "1m".into();
+            if self.fails_over {
+                entry["deploy"]["labels"][node_loss::ON_NODE_LOSS] = node_loss::PROMOTE.into();
             }
         }
 
-        spec["Labels"][LABEL_STACK] = STACK.into();
-        let spec: ServiceSpec = serde_json::from_value(spec).expect("the spec is valid");
-        spec.as_shown()
+        entry["image"] = version.program.image().into();
+        entry["environment"] =
+            json!({"VERSION": version.number.to_string(), "ACCEPTS": version.accepts.to_string()});
+        entry["deploy"]["replicas"] = self.replicas[&service].into();
+        entry
     }
-}
-
-fn container(service: Service, version: Version) -> Value {
-    let mut container = json!({
-        "Image": version.program.image(),
-        "Env": [format!("VERSION={}", version.number), format!("ACCEPTS={}", version.accepts)],
-    });
-    if matches!(service, Service::Database | Service::Backend) {
-        container["Secrets"] = json!([{
-            "SecretID": secret_id(version.password).to_string(),
-            "SecretName": secret_name(version.password),
-            "File": {"Name": "password", "UID": "0", "GID": "0", "Mode": 0o444},
-        }]);
-    }
-
-    if service == Service::Database {
-        container["Mounts"] = json!([{"Type": "volume", "Source": VOLUME, "Target": "/data"}]);
-    }
-    if service == Service::Worker {
-        container["StopGracePeriod"] = (WORKER_GRACE * 1_000_000_000).into();
-    }
-    container
-}
-
-fn add_guard(spec: &mut Value) {
-    spec["Labels"][guard::UPDATE] = guard::GUARDED.into();
-    spec["Labels"][guard::IMPLIED_ORDER] = "true".into();
-    spec["Labels"][guard::IMPLIED_PARALLELISM] = "true".into();
-    spec["UpdateConfig"] =
-        json!({"Parallelism": 1, "Order": "start-first", "FailureAction": "rollback"});
-    spec["RollbackConfig"] = json!({"Parallelism": 1, "Order": "start-first"});
 }
 
 fn secret_id(number: u64) -> ObjectId {

@@ -9,7 +9,8 @@ use super::visitors::Schema;
 use crate::Program;
 
 /// The chance in percent that a deployment changes a service.
-const CHANGES: [(Service, u32); 5] = [
+const CHANGES: [(Service, u32); 6] = [
+    (Service::Job, 40),
     (Service::Database, 10),
     (Service::Queue, 10),
     (Service::Backend, 65),
@@ -28,7 +29,7 @@ pub(super) enum Kind {
 
 /// A release that the user asks for.
 #[derive(Debug, Clone)]
-pub(super) struct Draft {
+pub(super) struct Wish {
     pub(super) kind: Kind,
     pub(super) versions: Versions,
 }
@@ -39,8 +40,10 @@ pub(super) struct User {
     last_number: u64,
     /// The versions that the stack was last reported to run.
     pub(super) served: Versions,
-    /// The versions before the last deployment that succeeded.
+    /// The versions before the last deployment, if that has succeeded and a rollback returns to them.
     earlier: Option<Versions>,
+    /// True if a failed release has left a service on its new version. The next rollback undoes that too.
+    has_leftovers: bool,
     pub(super) needs_repair: bool,
 }
 
@@ -52,12 +55,13 @@ impl User {
             last_number: 0,
             served: first.into(),
             earlier: None,
+            has_leftovers: false,
             needs_repair: true,
         }
     }
 
     /// Draws the next release. Before some rollbacks, the user drops a table that only the earlier backend needs.
-    pub(super) fn draw(&mut self, schema: &mut Schema, random: &mut StdRng) -> Draft {
+    pub(super) fn draw(&mut self, schema: &mut Schema, random: &mut StdRng) -> Wish {
         if self.needs_repair {
             return self.repair();
         }
@@ -69,7 +73,7 @@ impl User {
     }
 
     /// Returns the deployment of a new application and front. Its backend runs this program.
-    pub(super) fn deployment(&mut self, backend: Program) -> Draft {
+    pub(super) fn deployment(&mut self, backend: Program) -> Wish {
         self.last_number += 1;
         let mut versions = self.served.clone();
         for (service, version) in versions.range_mut(Service::Migration..) {
@@ -80,7 +84,7 @@ impl User {
                 service.good_programs()[0]
             };
         }
-        Draft {
+        Wish {
             kind: Kind::Deployment,
             versions,
         }
@@ -91,28 +95,37 @@ impl User {
         &mut self,
         schema: &mut Schema,
         breaks_earlier: impl FnOnce() -> bool,
-    ) -> Draft {
+    ) -> Wish {
         let mut versions = self.earlier.take().expect("a deployment has succeeded");
         let backend = versions[&Service::Backend].number;
         if backend != self.served[&Service::Backend].number && breaks_earlier() {
             schema.retire(backend);
         }
         versions.insert(Service::Migration, self.served[&Service::Migration]);
-        Draft {
+        Wish {
             kind: Kind::Rollback,
             versions,
         }
     }
 
-    pub(super) fn repair(&self) -> Draft {
-        Draft {
+    pub(super) fn repair(&mut self) -> Wish {
+        self.last_number += 1;
+        let mut versions = self.served.clone();
+        versions.insert(
+            Service::Migration,
+            Version {
+                number: self.last_number,
+                ..Version::first(Service::Migration)
+            },
+        );
+        Wish {
             kind: Kind::Repair,
-            versions: self.served.clone(),
+            versions,
         }
     }
 
     /// Gives some services new versions. In half of all deployments, one of those is bad.
-    fn draw_deployment(&mut self, random: &mut StdRng) -> Draft {
+    fn draw_deployment(&mut self, random: &mut StdRng) -> Wish {
         let mut changed = Vec::new();
         for (service, percent) in CHANGES {
             if random.random_ratio(percent, 100) {
@@ -125,9 +138,8 @@ impl User {
             rotate_password(&mut versions, random.random_ratio(3, 4));
             changed.push(Service::Backend);
         }
-        if changed.contains(&Service::Backend) || changed.contains(&Service::Worker) {
-            changed.push(Service::Migration);
-        }
+        // The planner would repeat the last one, which the oracle could not tell from a second start.
+        changed.push(Service::Migration);
 
         self.last_number += 1;
         let culprit = changed.choose(random).copied().filter(|_| random.random());
@@ -140,24 +152,29 @@ impl User {
             version.number = self.last_number;
             version.program = *program.expect("each has a good program");
         }
-        Draft {
+        Wish {
             kind: Kind::Deployment,
             versions,
         }
     }
 
     /// Notes that a release has succeeded.
-    pub(super) fn on_success(&mut self, draft: Draft) {
-        let before = std::mem::replace(&mut self.served, draft.versions);
-        if draft.kind == Kind::Deployment {
-            self.earlier = Some(before);
-        }
+    pub(super) fn on_success(&mut self, wish: Wish) {
+        let before = std::mem::replace(&mut self.served, wish.versions);
+        self.earlier = (wish.kind == Kind::Deployment && !self.has_leftovers).then_some(before);
+        self.has_leftovers = false;
         self.needs_repair = false;
     }
 
     /// Notes that a release was undone, and has left these versions. A bad one that has stayed, or a password that was
     /// only changed in the file, needs another deployment.
     pub(super) fn on_undo(&mut self, left: Versions) {
+        let mut services = left
+            .iter()
+            .filter(|(service, _)| **service != Service::Migration);
+        self.has_leftovers |= services.any(|(service, version)| self.served[service] != *version);
+        self.earlier = None;
+
         let database = left[&Service::Database];
         self.needs_repair = !database.program.works()
             || database.password != database.accepts

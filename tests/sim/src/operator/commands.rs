@@ -126,6 +126,7 @@ pub(super) fn is_drawn(write: &Write) -> bool {
         | Write::ServiceBatch(_)
         | Write::Hold { .. }
         | Write::Stack { .. }
+        | Write::PreviousStack { .. }
         | Write::Rebalance { .. } => false,
         // These touch no task and no volume.
         Write::ResealCredentials { .. }

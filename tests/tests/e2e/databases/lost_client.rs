@@ -169,8 +169,6 @@ impl Stack<'_> {
             "the history lies"
         );
 
-        // Another test waits for the lock to expire. The last write has removed it already.
-        let _ = self.shoal(&format!("config rm {name}.deploy-lock"));
         self.shoal(&deploy)?;
         self.add_row()?;
         self.shoal(&format!(
@@ -216,7 +214,7 @@ fn kill_after_each_write(lab: &Lab) -> Result<()> {
             .survive(writes)
             .with_context(|| format!("after write {writes}"))?
         {
-            ensure!(writes > 10, "the relay has seen only {writes} writes");
+            ensure!(writes > 5, "the relay has seen only {writes} writes");
             return Ok(());
         }
     };

@@ -474,11 +474,7 @@ fn history_follows_the_cluster_and_a_rollback_can_name_a_commit() -> Result<()> 
                 .stderr
                 .contains("--service web")
         );
-        let events = project.shoal("events --since 1h --until 0s")?.success()?;
-        ensure!(
-            events.contains("shop_web") && !events.contains("deploy-lock"),
-            "{events}"
-        );
+        ensure!(project.shoal("config ls -q")?.success()?.is_empty());
         Ok(())
     })
 }

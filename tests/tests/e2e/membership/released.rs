@@ -1,5 +1,6 @@
 //! Data directories of released versions, started with this version: everything that was stored and offered is there.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
@@ -8,12 +9,21 @@ use shoal_tests::lab::{Driver, Lab};
 use shoal_tests::released::{
     Contents, Release, populate, since_0_4, since_0_6, since_0_7, surface,
 };
+use shoal_tests::shoal::text;
 use shoal_tests::wait::wait_until;
 
 use crate::{WAIT, check, cluster};
 
 /// Lines of the previous surface that this version does not have, with the reason. They begin with these words.
-const CORRECTED: [(&str, &str); 2] = [
+const CORRECTED: [(&str, &str); 4] = [
+    (
+        "GET /configs/ID.Spec.Labels.shoal.stack.",
+        "since 0.8, the history of a stack is no config",
+    ),
+    (
+        "GET /configs[].Spec.Labels.shoal.stack.",
+        "since 0.8, the history of a stack is no config",
+    ),
     (
         "metric shoal_document_",
         "since 0.8, these metrics have only their names with 'state'",
@@ -60,7 +70,8 @@ fn check_release(lab: &Lab, release: &Release) -> Result<()> {
             == level.to_string())
     })?;
 
-    let wanted = release.lines("stored.txt")?;
+    let mut wanted = release.lines("stored.txt")?;
+    let histories = take_histories(&mut wanted);
     let found = surface::stored(lab)?;
     let lost: Vec<&String> = wanted.difference(&found).collect();
     ensure!(
@@ -70,6 +81,19 @@ fn check_release(lab: &Lab, release: &Release) -> Result<()> {
     let kept = fs::read_to_string(lab.node(1).data_dir().join(populate::KEPT))
         .context("the volume's file")?;
     ensure!(kept == populate::KEPT_TEXT, "the volume has {kept:?}");
+
+    check_histories(lab, &histories)?;
+    if release.is_previous() {
+        finish_upgrade(lab)?;
+        check_histories(lab, &histories)?;
+    }
+    wait_until("only the configs of users are left", WAIT, || {
+        let configs = lab
+            .node(1)
+            .shoal()
+            .ok(&["config", "ls", "--format", "{{.Name}}"])?;
+        Ok(!configs.lines().any(is_of_history))
+    })?;
 
     if release.contents() >= Contents::Since0_7 {
         since_0_7::check(lab)?;
@@ -87,8 +111,48 @@ fn check_release(lab: &Lab, release: &Release) -> Result<()> {
     if release.contents() >= Contents::Since0_6 {
         since_0_6::check(lab)?;
         since_0_6::deploy_again(lab)?;
+        since_0_6::roll_back(lab)?;
     }
     Ok(())
+}
+
+/// Returns true for a config in which a client before 0.8 has kept the past of a stack.
+fn is_of_history(name: &str) -> bool {
+    [".history.", ".rollback.", ".revision."]
+        .iter()
+        .any(|part| name.contains(part))
+}
+
+/// Removes the lines about those configs. Returns the number of entries in the history of each stack.
+fn take_histories(stored: &mut BTreeSet<String>) -> BTreeMap<String, usize> {
+    let lines = stored.extract_if(.., |line| line.split(' ').nth(1).is_some_and(is_of_history));
+    let histories = lines.filter_map(|line| {
+        let (stack, entries) = line.split(' ').nth(1)?.split_once(".history.")?;
+        Some((stack.to_owned(), entries.parse().ok()?))
+    });
+    histories.collect()
+}
+
+fn check_histories(lab: &Lab, histories: &BTreeMap<String, usize>) -> Result<()> {
+    for (stack, entries) in histories {
+        let history = lab.node(1).shoal().json(&["stack", "history", stack])?;
+        ensure!(
+            history.len() == *entries && text(&history[0], "Result") == "succeeded",
+            "the history of {stack} is {history:?}"
+        );
+    }
+    Ok(())
+}
+
+/// Until the upgrade is finished, `shoal stack` says that it changes nothing.
+fn finish_upgrade(lab: &Lab) -> Result<()> {
+    let shoal = lab.node(1).shoal();
+    let refused = shoal.run_within(&["stack", "rollback", "checked"], WAIT)?;
+    ensure!(
+        refused.code == 1 && refused.stderr.contains("run 'shoal upgrade finish'"),
+        "{refused:?}"
+    );
+    shoal.ok(&["upgrade", "finish"]).map(drop)
 }
 
 fn check_surface(lab: &Lab, release: &Release) -> Result<()> {

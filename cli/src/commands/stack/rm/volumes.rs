@@ -3,6 +3,7 @@
 //! It deletes only what the stack's services mount, and the standby copies of that. External volumes, host directories,
 //! volumes that were set aside and those that another service mounts stay.
 
+use shoal_plan::{Cluster, belongs};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -13,8 +14,7 @@ use shoal_protocol::volume::LABEL_SET_ASIDE;
 use tokio::time::{Instant, sleep};
 
 use crate::client::Client;
-use crate::commands::stack::belongs;
-use crate::commands::stack::cluster::Cluster;
+use crate::commands::stack::stages::plan::read_cluster;
 use crate::commands::volume;
 use crate::error::CliError;
 use crate::output::{print, warn};
@@ -48,7 +48,7 @@ pub(super) async fn choose(
     stack: &str,
     is_confirmed: bool,
 ) -> Result<Vec<StackVolume>, CliError> {
-    let cluster = Cluster::read(client, stack).await?;
+    let cluster = read_cluster(client, stack).await?;
     let nodes: Vec<NodeVolumes> = client.get("/shoal/volumes").await?;
 
     let mut chosen = Vec::new();
@@ -197,21 +197,22 @@ fn is_mounted(name: &str, stack: &str, cluster: &Cluster) -> bool {
     mounted.any(|volume| volume.name == name) || is_declared(name, stack, cluster)
 }
 
-/// Deletes volumes and their standby copies. Returns false if some are left.
-pub(super) async fn remove(client: &Client, volumes: &[StackVolume]) -> Result<bool, CliError> {
-    if !delete(client, volumes).await? {
-        return Ok(false);
+/// Deletes volumes and their standby copies.
+pub(super) async fn remove(client: &Client, volumes: &[StackVolume]) -> Result<(), CliError> {
+    if volumes.is_empty() {
+        return Ok(());
     }
+    delete(client, volumes).await?;
 
     // A first copy is listed only once it is complete, which may have been after the question.
     let nodes: Vec<NodeVolumes> = client.get("/shoal/volumes").await?;
     delete(client, &copies_of(volumes, &nodes)).await
 }
 
-/// Deletes volumes, and continues after a failure. Returns false if some are left.
-async fn delete(client: &Client, volumes: &[StackVolume]) -> Result<bool, CliError> {
+/// Deletes volumes, and continues after a failure. Fails if some are left.
+async fn delete(client: &Client, volumes: &[StackVolume]) -> Result<(), CliError> {
     let deadline = Instant::now() + RELEASE_TIMEOUT;
-    let mut all_gone = true;
+    let mut failures = Vec::new();
 
     for StackVolume {
         name,
@@ -227,12 +228,17 @@ async fn delete(client: &Client, volumes: &[StackVolume]) -> Result<bool, CliErr
                 }
                 Ok(()) | Err(CliError::Daemon { status: 404, .. }) => break,
                 Err(error) => {
-                    eprintln!("Failed to remove volume {name} on {hostname}: {error}");
-                    all_gone = false;
+                    failures.push(format!(
+                        "Failed to remove volume {name} on {hostname}: {error}"
+                    ));
                     break;
                 }
             }
         }
     }
-    Ok(all_gone)
+    if failures.is_empty() {
+        Ok(())
+    } else {
+        Err(CliError::Failed(failures.join("\n")))
+    }
 }

@@ -21,7 +21,7 @@ pub(super) fn render(releases: &[ReleaseStatus]) -> Html {
     html.markup("<th>Stack</th><th>Revision</th><th>State</th></tr></thead><tbody>");
 
     for release in releases.iter().take(RELEASES_MAX) {
-        let class = if release.is(ReleaseState::Running) {
+        let class = if release.state == ReleaseState::Running {
             "dot busy"
         } else {
             "dot bad"

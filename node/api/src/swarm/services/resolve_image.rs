@@ -74,7 +74,7 @@ pub(crate) async fn changed(
 impl Api {
     /// Sets the resolved images of a spec that is about to be written, and returns a warning for the client, if any.
     /// `previous` and `requested` are as in [`decision::prepare`].
-    pub(super) async fn resolve_image(
+    pub(crate) async fn resolve_image(
         &self,
         id: ServiceId,
         spec: &mut ServiceSpec,

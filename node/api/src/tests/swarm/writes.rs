@@ -457,12 +457,21 @@ async fn host_namespaces_are_refused_by_name_until_the_upgrade_is_finished() {
 #[tokio::test]
 async fn the_stored_plan_of_a_release_has_its_login_sealed() {
     let fake = FakeBackend::new();
+    let level = shoal_protocol::value::Value::Level(shoal_protocol::Level::CURRENT);
+    fake.store
+        .lock()
+        .put(
+            shoal_protocol::Key::LEVEL,
+            Default::default(),
+            shoal_protocol::NodeId(1),
+            Some(&level),
+        )
+        .unwrap();
     let server = Server::start(fake);
     let image = format!("a@sha256:{}", "0".repeat(64));
     let spec = json!({"Name": "s_api", "Labels": {"com.docker.stack.namespace": "s"}, "TaskTemplate": {"ContainerSpec": {"Image": image}}});
     let login = json!({"username": "me", "password": "hunter2"}).to_string();
     let mut submission = shoal_release::Submission {
-        lock: ServiceId(1).to_string(),
         logins: [(
             "s_api".to_owned(),
             base64::engine::general_purpose::URL_SAFE.encode(&login),
@@ -490,10 +499,10 @@ async fn the_stored_plan_of_a_release_has_its_login_sealed() {
     let Write::Stack { change, .. } = &writes[0] else {
         panic!("{writes:?}")
     };
-    let shoal_protocol::write::stack::StackChange::Submit { plan, .. } = &**change else {
+    let shoal_protocol::write::stack::StackChange::Submit(submit) = &**change else {
         panic!("{change:?}")
     };
-    let stored = shoal_release::StoredPlan::decode(plan).unwrap();
+    let stored: shoal_release::StoredPlan = shoal_release::part::decode(&submit.plan).unwrap();
     assert!(stored.logins["s_api"].is_some());
     let text = serde_json::to_string(&stored).unwrap();
     assert!(

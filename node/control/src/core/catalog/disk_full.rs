@@ -26,9 +26,12 @@ pub(crate) fn write_needs_space(write: &Write, store: &Store) -> bool {
                 let effect = advance.effect.to_write(0);
                 effect.is_some_and(|write| write_needs_space(&write, store))
             }
-            StackChange::Submit { .. }
+            StackChange::Begin(_)
+            | StackChange::Abandon { .. }
+            | StackChange::Submit(_)
             | StackChange::ReportCopies { .. }
-            | StackChange::Forget { .. } => false,
+            | StackChange::Migrate
+            | StackChange::Forget => false,
         },
         Write::UpdateNode { .. }
         | Write::UpdateCluster { .. }
@@ -48,6 +51,7 @@ pub(crate) fn write_needs_space(write: &Write, store: &Store) -> bool {
         | Write::RunForDnsChallenge { .. }
         | Write::Rebalance { .. }
         | Write::Hold { .. }
+        | Write::PreviousStack { .. }
         | Write::RecordAlerts { .. }
         | Write::RaiseLevel { .. } => false,
     }

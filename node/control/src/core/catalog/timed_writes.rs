@@ -1,6 +1,7 @@
 //! The time-driven writes of the catalog lease's holder: the steps of scheduled jobs and of rebalancing, and the
 //! expiry of holds and of the records of stacks.
 
+use shoal_protocol::write::stack::StackChange;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -18,7 +19,7 @@ use crate::state::store::Store;
 /// Shortest time between two passes over the services.
 const PASS_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Time between two searches for the records of removed stacks.
+/// Time between two searches for stacks to migrate, and for the records of removed ones.
 const STACKS_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Upper bound on the writes of each kind in one pass. The next pass waits for their responses, so that users' writes
@@ -78,15 +79,20 @@ impl TimedWrites {
             requests.add_internal(write, now);
         }
 
-        if let Some(wall) = agreed.filter(|_| now >= self.next_stacks_pass) {
-            self.next_stacks_pass = now + STACKS_INTERVAL;
-            for write in releases::obsolete_records(store, wall).take(WRITES_MAX) {
+        // The first pass comes right after an upgrade is finished, since it migrates the stacks.
+        let is_due = now >= self.next_stacks_pass && store.level() >= Level::STACK_RECORDS;
+        if let Some(wall) = agreed.filter(|_| is_due) {
+            let writes = Vec::from_iter(releases::upkeep(store, wall).take(WRITES_MAX));
+            if writes.len() < WRITES_MAX {
+                self.next_stacks_pass = now + STACKS_INTERVAL;
+            }
+            for write in writes {
                 requests.add_internal(write, now);
             }
         }
     }
 
-    /// Returns the writes that end the holds of deployments whose clients are gone.
+    /// Returns the writes that end the holds which belong to no release, and which nobody renews.
     fn expired_holds(&mut self, store: &Store, now: Time) -> Vec<Write> {
         let before = std::mem::take(&mut self.holds);
         let mut writes = Vec::new();
@@ -104,10 +110,7 @@ impl TimedWrites {
             self.holds.insert(id, (hold, since));
 
             if now.since(since) >= HOLD_EXPIRY {
-                tracing::info!(
-                    service = spec.name,
-                    "ending a hold that its deployment has not renewed"
-                );
+                tracing::info!(service = spec.name, "ending a hold that was not renewed");
                 writes.push(Write::Hold {
                     services: vec![id],
                     token: hold.token,
@@ -120,6 +123,9 @@ impl TimedWrites {
 }
 
 fn is_timed_write(write: &Write) -> bool {
+    if let Write::Stack { change, .. } = write {
+        return matches!(**change, StackChange::Migrate | StackChange::Forget);
+    }
     matches!(
         write,
         Write::AdvanceSchedule { .. }

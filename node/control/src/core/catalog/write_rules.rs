@@ -3,6 +3,7 @@
 //! This module does not know whether records are durable or whether a request was sent before. Of the leases it only
 //! uses the rules for choosing voters.
 
+use shoal_protocol::stack::previous;
 use shoal_protocol::value::{ClusterObject, Value};
 use shoal_protocol::write::{Write, WriteError, Written};
 use shoal_protocol::{Key, NodeId, WallTime};
@@ -112,7 +113,7 @@ pub fn plan_write(
     // The node that accepted the request ran the same check, but may run another version.
     write.check()?;
 
-    let planned = match write {
+    match write {
         Write::CreateService {
             id,
             spec,
@@ -188,13 +189,13 @@ pub fn plan_write(
             step,
         } => handover::hold(services, *token, *step, store),
         Write::Stack { name, change } => stacks::plan(name, change, store, at),
+        Write::PreviousStack { .. } => Err(WriteError::Invalid(previous::REFUSAL.to_owned())),
         Write::RecordAlerts { alerts } => Ok(PlannedWrite::one(
             Key::ALERTS,
             Some(Value::Alerts(alerts.clone())),
             0,
         )),
-    };
-    Ok(stacks::with_supersession(planned?, store, at))
+    }
 }
 
 /// Applies a planned change to a copy of the state, so that further writes can be planned on top of it.

@@ -1,7 +1,7 @@
 //! Tells the parts which records of the replicated state have changed.
 
 use shoal_protocol::credentials::tls::TLS_TAG;
-use shoal_protocol::stack::{RELEASE_PLAN_TAG, STACK_TAG};
+use shoal_protocol::stack::{STACK_PART_TAG, STACK_TAG, previous};
 use shoal_protocol::value::Value;
 use shoal_protocol::volume::VOLUME_TAG;
 use shoal_protocol::{Key, Now};
@@ -59,10 +59,10 @@ impl Control {
 
     fn mark_dependents_on(&mut self, key: Key) {
         match key {
-            // The driver of a release observes the state by itself.
+            // The executor of a release observes the state by itself.
             Key::Requests(_)
             | Key::Other {
-                tag: STACK_TAG | RELEASE_PLAN_TAG,
+                tag: STACK_TAG | STACK_PART_TAG | previous::TAG,
                 ..
             } => {}
             // Tasks may be waiting for their template. Plans are not, as a holder writes templates before their slots.

@@ -1,5 +1,6 @@
 //! Supplies schedules, rebalancing and releases with their inputs from other parts: the lease, the voters' time and the nodes.
 
+use shoal_protocol::stack::Part;
 use std::collections::BTreeSet;
 
 use shoal_protocol::docker_api::{RebalanceStatus, ServiceStates};
@@ -14,9 +15,9 @@ use crate::core::shard::planner;
 use crate::membership::view::Health;
 use crate::scheduling::orchestrator::REPORTS_TRUSTED_AFTER;
 use crate::scheduling::rebalance;
-use crate::scheduling::releases;
 use crate::scheduling::schedule;
 use crate::scheduling::service_state::View;
+use crate::state::stacks;
 use crate::status::alerts;
 use crate::status::findings::Findings;
 
@@ -54,9 +55,9 @@ impl Control {
         if self.writable_epoch(LeaseId::CATALOG, now).is_none() {
             return BTreeSet::new();
         }
-        let running = self.store().stacks().filter(|record| record.is_active());
-        running
-            .map(|record| (record.name.clone(), record.current.id))
+        let stacks = self.store().stacks();
+        stacks
+            .filter_map(|record| Some((record.name.clone(), record.running()?.request.id)))
             .collect()
     }
 
@@ -64,12 +65,12 @@ impl Control {
     pub fn observe_release(&self, stack: &str, now: Time) -> Option<Observation> {
         self.writable_epoch(LeaseId::CATALOG, now)?;
         let store = self.store();
-        let record = store.stack(stack).filter(|record| record.is_active())?;
+        let record = store
+            .stack(stack)
+            .filter(|record| record.running().is_some())?;
         Some(Observation {
-            record: record.clone(),
-            plan: store.release_plan(stack).unwrap_or_default().to_vec(),
+            stack: stacks::with_parts(store, record, [Part::Plan, Part::Rollback]),
             states: self.service_states(|_, spec| spec.stack() == Some(stack), now),
-            successor: releases::successor(record, store),
         })
     }
 

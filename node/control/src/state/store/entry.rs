@@ -203,7 +203,8 @@ impl Content {
             | Value::Tls(_)
             | Value::Volume(_)
             | Value::Stack(_)
-            | Value::ReleasePlan(_)
+            | Value::StackPart(_)
+            | Value::PreviousStack(_)
             | Value::Provisional(_)
             | Value::NodeStatus(_)
             | Value::TaskReport(_)) => Self::Plain(Box::new(value)),

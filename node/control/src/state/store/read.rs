@@ -14,7 +14,7 @@ use shoal_protocol::peer::lease::{LeaseId, VoterSet};
 use shoal_protocol::peer::lineage::Lineage;
 use shoal_protocol::record::{Key, Record, SlotName, Stamp};
 use shoal_protocol::spec::{NodeSpec, PortConfig, ServiceSpec};
-use shoal_protocol::stack::{STACK_TAG, StackRecord};
+use shoal_protocol::stack::{Part, STACK_TAG, StackRecord, previous};
 use shoal_protocol::value::{
     Alerts, Claim, ClusterObject, NodeObject, NodeStatus, Progress, ProvisionalTasks, RequestLog,
     ServiceObject, Slot, SlotTask, TaskReport, TemplateRef, Value, ValueError,
@@ -267,7 +267,8 @@ impl Store {
             .chain(nodes)
             .chain(services)
             .chain(runs)
-            .chain(self.stacks().map(|stack| stack.version))
+            .chain(self.stacks().map(StackRecord::last_index))
+            .chain(self.previous_stacks().map(|stack| stack.version))
             .chain(cluster)
             .max()
             .unwrap_or(0)
@@ -388,7 +389,7 @@ impl Store {
             .filter_map(|(_, entry)| plain!(entry, Volume))
     }
 
-    /// Returns the releases of a stack.
+    /// Returns the record of a stack.
     pub fn stack(&self, name: &str) -> Option<&StackRecord> {
         plain!(self.entries.get(&Key::stack(name))?, Stack)
     }
@@ -405,10 +406,22 @@ impl Store {
             .filter_map(|(_, entry)| plain!(entry, Stack))
     }
 
-    /// Returns the encoded plan of a stack's running release.
-    pub fn release_plan(&self, stack: &str) -> Option<&[u8]> {
-        let plan = plain!(self.entries.get(&Key::release_plan(stack))?, ReleasePlan)?;
-        Some(plan)
+    /// Returns a part of a stack's record.
+    pub fn stack_part(&self, stack: &str, part: Part) -> Option<&[u8]> {
+        let bytes = plain!(self.entries.get(&Key::stack_part(stack, part))?, StackPart)?;
+        Some(bytes)
+    }
+
+    /// Returns the records that version 0.7 has stored about stacks.
+    pub fn previous_stacks(&self) -> impl Iterator<Item = &previous::Record> {
+        let [first, last] = [0, u128::MAX].map(|about| Key::Other {
+            tag: previous::TAG,
+            about,
+            part: 0,
+        });
+        self.entries
+            .range(first..=last)
+            .filter_map(|(_, entry)| plain!(entry, PreviousStack))
     }
 
     /// Returns whether the record of a key is a tombstone.

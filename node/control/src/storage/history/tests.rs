@@ -1,6 +1,8 @@
 use serde_json::{Value, json};
-use shoal_protocol::ServiceId;
+use shoal_protocol::stack::{Entry, ReleaseState};
+use shoal_protocol::value::Value as Stored;
 use shoal_protocol::write::Write;
+use shoal_protocol::{Key, NodeId, ServiceId};
 
 use super::*;
 use crate::core::catalog::write_rules::tests::apply_write;
@@ -8,13 +10,13 @@ use crate::storage::images::ServiceImages;
 
 const FILE_BYTES: usize = 100_000;
 
-fn create(store: &mut Store, kind: Kind, id: u128, label: &str, data: Vec<u8>) {
+fn create(store: &mut Store, id: u128, label: &str) {
     let spec = json!({"Name": format!("f{id}"), "Labels": {LABEL_STACK: "shop", label: "1"}});
     let write = Write::CreateObject {
-        kind,
+        kind: Kind::Secret,
         id: ObjectId(id),
         spec: spec.to_string(),
-        data,
+        data: vec![0; FILE_BYTES],
         key_generation: 1,
     };
     apply_write(store, &write).unwrap();
@@ -27,31 +29,15 @@ fn spec(file: u128) -> Value {
     json!({"Name": "web", "TaskTemplate": {"ContainerSpec": container}})
 }
 
-/// Returns a stack whose files 1 and 2 belong to the revisions 11 and 12, 3 to a rollback, 4 to the service, 5 to a
+/// Returns a stack whose files 1 and 2 belong to the revisions 1 and 2, 3 to a rollback, 4 to the service, 5 to a
 /// failed deployment, 6 to the user, and 7 to a deployment in progress.
 fn shop() -> Store {
     let mut store = Store::new();
     for id in 1..=5 {
-        create(
-            &mut store,
-            Kind::Secret,
-            id,
-            SOURCE.name,
-            vec![0; FILE_BYTES],
-        );
+        create(&mut store, id, SOURCE.name);
     }
-    create(&mut store, Kind::Secret, 6, "declared", vec![0; FILE_BYTES]);
+    create(&mut store, 6, "declared");
 
-    for (file, label) in [(1, REVISION), (2, REVISION), (3, ROLLBACK)] {
-        let record = json!({"Services": [{"Name": "web", "Spec": spec(file)}, {"Spec": null}]});
-        create(
-            &mut store,
-            Kind::Config,
-            10 + file,
-            label.name,
-            record.to_string().into(),
-        );
-    }
     let service = Write::CreateService {
         id: ServiceId(1),
         spec: spec(4).to_string(),
@@ -59,14 +45,47 @@ fn shop() -> Store {
     };
     apply_write(&mut store, &service).unwrap();
 
-    create(&mut store, Kind::Config, 20, HISTORY.name, vec![0]);
-    create(
-        &mut store,
-        Kind::Secret,
-        7,
-        SOURCE.name,
-        vec![0; FILE_BYTES],
-    );
+    let read = |file| ServiceSpec::read(&spec(file).to_string()).unwrap();
+    let member = Member {
+        previous: Some(read(3)),
+        ..Member::default()
+    };
+    let mut parts = vec![(Part::Rollback, part::encode(&[member]))];
+    let mut record = StackRecord {
+        name: "shop".to_owned(),
+        ..StackRecord::default()
+    };
+    for revision in [1, 2] {
+        let mut entry = Entry {
+            revision,
+            began: store.last_index() + 1,
+            closed: revision,
+            ..Entry::default()
+        };
+        entry.progress.state = ReleaseState::Succeeded;
+        record.history.push(entry);
+        parts.push((
+            Part::Revision(revision),
+            part::encode(&[SavedService::new(
+                String::new(),
+                read(revision.into()),
+                false,
+            )]),
+        ));
+    }
+
+    let parts = parts.into_iter().map(|(part, bytes)| {
+        (
+            Key::stack_part("shop", part),
+            Stored::StackPart(bytes.into()),
+        )
+    });
+    for (key, value) in parts.chain([(Key::stack("shop"), Stored::Stack(record))]) {
+        store
+            .put(key, Default::default(), NodeId(1), Some(&value))
+            .unwrap();
+    }
+    create(&mut store, 7, SOURCE.name);
     store
 }
 
@@ -74,13 +93,18 @@ fn shop() -> Store {
 fn leftovers_go_first_then_the_oldest_revisions_and_nothing_else() {
     let store = shop();
     for (files, want) in [
-        (1, Some(vec![5])),
-        (2, Some(vec![1, 5, 11])),
-        (3, Some(vec![1, 2, 5, 11, 12])),
+        (1, Some((vec![5], vec![]))),
+        (2, Some((vec![5, 1], vec![1]))),
+        (3, Some((vec![5, 1, 2], vec![1, 2]))),
         (4, None),
     ] {
         let dropped = make_room(&store, files * FILE_BYTES);
-        let ids = dropped.map(|files| Vec::from_iter(files.iter().map(|file| file.id.0)));
+        let ids = dropped.map(|Dropped { files, revisions }| {
+            (
+                Vec::from_iter(files.iter().map(|(_, id)| id.0)),
+                Vec::from_iter(revisions.iter().map(|(_, number)| *number)),
+            )
+        });
         assert_eq!(ids, want, "room for {files}");
     }
 }

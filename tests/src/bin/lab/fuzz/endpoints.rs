@@ -200,30 +200,27 @@ pub const ENDPOINTS: &[Endpoint] = &[
         )
     }),
     node("GET", "/shoal/problems", |_| plain(NO_NAMES)),
-    node("POST", "/shoal/release", |_| {
-        let spec = json!({"Name": "a", "TaskTemplate": {"ContainerSpec": {"Image": "a"}}});
-        body(
-            NO_NAMES,
-            json!({"Services": [{"ID": "a", "Version": 1, "Spec": spec}], "Token": 1, "Held": ["a"]}),
-        )
-    }),
     node("GET", "/shoal/release/state", |_| {
         query(
             NO_NAMES,
             vec![("stack", json!("a")), ("service", json!("<service>"))],
         )
     }),
-    node("POST", "/shoal/release/hold", |_| {
+    node("GET", "/shoal/stacks/{name}", |_| plain(SERVICES)),
+    node("POST", "/shoal/stacks/{name}/commands", |_| {
         body(
-            NO_NAMES,
-            json!({"Services": ["a"], "Token": 1, "Step": "renew"}),
+            SERVICES,
+            json!({"ID": 1, "Command": "Deploy", "Services": ["a"], "Author": "a"}),
         )
+    }),
+    node("POST", "/shoal/stacks/{name}/abandon", |_| {
+        body(SERVICES, json!("a"))
     }),
     node("GET", "/shoal/stacks/{name}/releases", |_| plain(SERVICES)),
     node("POST", "/shoal/stacks/{name}/releases", |_| {
         body(
             SERVICES,
-            json!({"ID": 1, "Lock": "a", "Revision": 1, "Logins": {"a": "e30="}}),
+            json!({"Version": 1, "Request": {"ID": 1}, "Logins": {"a": "e30="}}),
         )
     }),
     node("POST", "/shoal/stacks/{name}/copies", |_| {

@@ -47,7 +47,7 @@ secrets: {token: {file: ./token}}",
     )?;
     laptop.expect("other", "echo kept >/config/state", "")?;
     ensure!(
-        shoal.ok(&["config", "ls", "--format", "{{.Name}}"])? == "app.history.1\n",
+        shoal.ok(&["config", "ls", "-q"])?.is_empty(),
         "a mounted file can be read through the API"
     );
     ensure!(laptop.stack(&["deploy", "--dry-run"])?.success()? == "nothing to change\n");

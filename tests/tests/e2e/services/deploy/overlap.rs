@@ -24,18 +24,15 @@ services:
   web: {<<: *idle, environment: [V], depends_on: {migrate: {condition: service_completed_successfully}}}
 volumes: {data: }
 "#;
-const LOCK: &str = "app.deploy-lock";
 
 #[test]
 #[ignore = "needs root"]
-fn a_second_deployment_supersedes_the_first_and_a_removal_waits() -> Result<()> {
+fn a_deployment_and_a_removal_supersede_a_release_and_wait_for_its_migration() -> Result<()> {
     with_first_migration(|app, mut first| {
         let mut second = app.deploy("2")?;
         second.says("Superseding 'shoal stack deploy' of")?;
         first.ends_with(1)?;
-        let version = || app.lock("{{.Version.Index}}");
-        let before = version()?;
-        wait_until("the lock is renewed", WAIT, || Ok(version()? != before))?;
+        second.says("Waiting for app_migrate, which an earlier deployment has started")?;
         app.finish_migration("1")?;
         app.logs("begin 1\nend 1\nbegin 2\n")?;
 
@@ -46,9 +43,10 @@ fn a_second_deployment_supersedes_the_first_and_a_removal_waits() -> Result<()> 
         let mut third = app.deploy("3")?;
         app.logs("begin 1\nend 1\nbegin 2\nend 2\nbegin 3\n")?;
         let mut removal = app.start("rm", &["rm", "app"])?;
-        removal.says("Waiting for revision 3 of stack app, which runs a migration")?;
+        removal.says("Waiting for app_migrate")?;
+        removal.child.kill()?;
         app.finish_migration("3")?;
-        removal.ends_with(0)?;
+        app.start("watch", &["watch", "app"])?.ends_with(0)?;
         third.ends_with(1)?;
         third.says("'shoal stack rm' of")?;
         for kind in ["service", "config"] {
@@ -61,52 +59,22 @@ fn a_second_deployment_supersedes_the_first_and_a_removal_waits() -> Result<()> 
 
 #[test]
 #[ignore = "needs root"]
-fn a_client_that_died_is_overtaken_but_its_migration_ends() -> Result<()> {
-    with_first_migration(|app, mut first| {
-        first.child.kill()?;
-        app.leave_lock()?;
-
-        // This client or the running release removes the lock, whichever first sees that nobody renews it.
-        let mut second = app.deploy("2")?;
-        second.says("Waiting for stack app, which is held by dead")?;
-        second.says("Waiting for app_migrate")?;
-        app.finish_migration("2")?;
-        app.finish_migration("1")?;
-        second.ends_with(0)?;
-        app.logs("begin 1\nend 1\nbegin 2\nend 2\n")
-    })
-}
-
-#[test]
-#[ignore = "needs root"]
-fn the_next_client_removes_a_dead_lock_while_no_release_runs() -> Result<()> {
-    with_first_migration(|app, mut first| {
-        app.finish_migration("1")?;
-        first.ends_with(0)?;
-        app.leave_lock()?;
-
-        let mut second = app.deploy("2")?;
-        second.says("Taking over stack app")?;
-        app.finish_migration("2")?;
-        second.ends_with(0)
-    })
-}
-
-#[test]
-#[ignore = "needs root"]
 fn a_deployment_that_is_ended_or_overtaken_does_not_succeed() -> Result<()> {
     with_first_migration(|app, mut first| {
         kill_process(Pid::from_child(&first.child), Signal::TERM)?;
         first.ends_with(143)?;
-        ensure!(app.lock("{{.ID}}").is_err(), "its lock is left");
-
+        // The successor needs its client no more than the first release does.
         let mut second = app.deploy("2")?;
         second.says("Waiting for app_migrate")?;
-        app.shoal.ok(&["config", "rm", LOCK])?;
-        second.ends_with(1)?;
-        second.says("has lost the lock of stack app")?;
-
+        second.child.kill()?;
+        app.finish_migration("2")?;
         app.finish_migration("1")?;
+        app.start("watch", &["watch", "app", "--revision=2"])?
+            .ends_with(0)?;
+        app.start("watch", &["watch", "app", "--revision=1"])?
+            .ends_with(1)?;
+        app.logs("begin 1\nend 1\nbegin 2\nend 2\n")?;
+
         let mut third = app.deploy("3")?;
         third.says("app_web waits for app_migrate")?;
         app.shoal
@@ -153,6 +121,42 @@ fn a_deployment_that_fails_early_neither_stops_nor_rolls_back_the_one_before() -
     })
 }
 
+#[test]
+#[ignore = "needs root"]
+fn a_client_that_builds_or_was_killed_holds_nobody_up_and_is_no_success() -> Result<()> {
+    with_first_migration(|app, mut first| {
+        let mut slow = app.deploy_until_begun("2")?;
+        app.finish_migration("1")?;
+        first.ends_with(0)?;
+
+        let mut watch = app.start("watch", &["watch", "app"])?;
+        watch.ends_with(1)?;
+        watch.says("was not submitted")?;
+        let mut rollback = app.start("rollback", &["rollback", "app"])?;
+        rollback.ends_with(1)?;
+        rollback.says("nothing was changed, as the last deployment")?;
+
+        app.finish_migration("3")?;
+        app.deploy("3")?.ends_with(0)?;
+        kill_process(Pid::from_child(&slow.child), Signal::CONT)?;
+        slow.ends_with(1)?;
+        slow.says("began later and was submitted first")?;
+
+        let history = app.shoal.ok(&[
+            "stack",
+            "history",
+            "--format={{.Revision}} {{.Result}}",
+            "app",
+        ])?;
+        ensure!(
+            history == "1 succeeded\n2 failed\n3 succeeded\n",
+            "{history}"
+        );
+        ensure!(app.shoal.ok(&["exec", "app_web", "sh", "-c", "echo $V"])? == "3\n");
+        Ok(())
+    })
+}
+
 /// Runs a test from the moment at which the first deployment waits for its migration.
 fn with_first_migration(test: impl FnOnce(&App, Running) -> Result<()>) -> Result<()> {
     let cluster = formed(1)?;
@@ -184,6 +188,22 @@ impl App {
         )
     }
 
+    /// Returns a deployment that is stopped after its beginning. It waits for the running release until then.
+    fn deploy_until_begun(&self, version: &str) -> Result<Running> {
+        let args = [
+            "deploy",
+            "-q",
+            "--resolve-image=never",
+            "--service=cache",
+            "--service=migrate",
+            "app",
+        ];
+        let client = self.start(version, &args)?;
+        client.says("Waiting for revision 1")?;
+        kill_process(Pid::from_child(&client.child), Signal::STOP)?;
+        Ok(client)
+    }
+
     fn start(&self, version: &str, args: &[&str]) -> Result<Running> {
         let path = self.dir.path().join(format!("output-{version}"));
         let output = File::create(&path)?;
@@ -196,20 +216,6 @@ impl App {
             .stderr(output)
             .spawn()?;
         Ok(Running { child, path })
-    }
-
-    fn lock(&self, format: &str) -> Result<String> {
-        self.shoal
-            .ok(&["config", "inspect", "--format", format, LOCK])
-    }
-
-    /// Creates the lock that a client leaves if it dies before its submission.
-    fn leave_lock(&self) -> Result<()> {
-        let content = self.dir.path().join("compose.yml").display().to_string();
-        let label = "--label=shoal.stack.locked-by=dead";
-        self.shoal
-            .ok(&["config", "create", label, LOCK, &content])
-            .map(drop)
     }
 
     fn finish_migration(&self, version: &str) -> Result<()> {
@@ -240,8 +246,7 @@ struct Running {
 
 impl Running {
     fn says(&self, text: &str) -> Result<()> {
-        // One of these waits includes the 30 s after which a lock expires.
-        wait_until(&format!("the client says {text:?}"), WAIT * 2, || {
+        wait_until(&format!("the client says {text:?}"), WAIT, || {
             let output = fs::read_to_string(&self.path)?;
             ensure!(output.contains(text), "{output}");
             Ok(true)

@@ -3,6 +3,7 @@
 //!
 //! The error texts follow SwarmKit's `controlapi/secret.go`, `config.go` and `network.go`.
 
+use shoal_protocol::stack::Part;
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
@@ -22,7 +23,7 @@ use super::{PlannedWrite, WriteVersion, missing_object, not_found};
 use crate::network::allocator;
 use crate::network::overlay::standalone;
 use crate::state::store::Store;
-use crate::storage::history::{self, StackFile};
+use crate::storage::history::{self, Dropped};
 
 /// Upper bound on the objects of one kind. Further ones are refused.
 pub const OBJECTS_MAX: usize = 10_000;
@@ -83,16 +84,16 @@ pub(super) fn create(
     let value = Value::Object(Object { head, data });
     let mut planned = PlannedWrite::one(key, Some(value), at.index).with_warnings(warnings);
 
-    for file in dropped {
+    for (kind, id) in dropped.files {
+        planned.changes.push((Key::Object(kind, id), None));
+    }
+    for (stack, number) in dropped.revisions {
         planned
             .changes
-            .push((Key::Object(file.kind, file.id), None));
-        if let Some(number) = file.revision() {
-            planned.written.warnings.push(format!(
-                "revision {number} of stack {} is dropped to make room for new files",
-                file.stack
-            ));
-        }
+            .push((Key::stack_part(&stack, Part::Revision(number)), None));
+        planned.written.warnings.push(format!(
+            "revision {number} of stack {stack} is dropped to make room for new files"
+        ));
     }
     Ok(planned)
 }
@@ -205,7 +206,7 @@ fn settings(store: &Store) -> Result<&ClusterSettings, WriteError> {
 }
 
 /// Returns the history that has to be dropped for a new object. Fails if the object would still exceed a limit.
-fn make_room(kind: Kind, bytes: usize, store: &Store) -> Result<Vec<StackFile>, WriteError> {
+fn make_room(kind: Kind, bytes: usize, store: &Store) -> Result<Dropped, WriteError> {
     if store.objects(kind).count() >= OBJECTS_MAX {
         let kind = kind.name();
         return Err(WriteError::Precondition(format!(
@@ -222,7 +223,7 @@ fn make_room(kind: Kind, bytes: usize, store: &Store) -> Result<Vec<StackFile>, 
         .saturating_add(bytes)
         .saturating_sub(DATA_BYTES_TOTAL_MAX);
     if missing == 0 {
-        return Ok(Vec::new());
+        return Ok(Dropped::default());
     }
 
     history::make_room(store, missing).ok_or_else(|| {

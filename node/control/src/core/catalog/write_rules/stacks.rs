@@ -1,26 +1,34 @@
-//! Plans the writes of [`shoal_protocol::write::stack`].
+//! Plans the writes of [`shoal_protocol::write::stack`], the only ones that change the record of a stack.
 //!
-//! A stack has one writer at a time: its running release, or the client that has its lock. The release pauses while a client
-//! plans the next one. It ends in the write by which a client begins to change services by itself.
+//! A stack has one running release. A submission replaces that release if the record still has the version from which its
+//! plan was made. Nothing that a client writes before its submission changes that version.
 
-use shoal_protocol::labels::table::LOCK_SUPERSEDED;
-use shoal_protocol::stack::{
-    Copies, RELEASES_MAX, ReleaseEntry, ReleaseState, Snapshot, StackRecord,
-};
+use shoal_protocol::stack::{Command, Copies, Entry, Part, ReleaseState, StackRecord};
 use shoal_protocol::value::{ServiceObject, Value};
 use shoal_protocol::write::WriteError;
-use shoal_protocol::write::stack::{Advance, Effect, StackChange};
-use shoal_protocol::{Key, Kind, ObjectId};
+use shoal_protocol::write::stack::{StackChange, Submit};
+use shoal_protocol::{Key, Level};
 
-use super::{PlannedWrite, WriteVersion, plan_write};
-use crate::scheduling::releases::{self, Lock, Phase};
+use super::{PlannedWrite, SERVICES_MAX, WriteVersion};
+use crate::state::stacks::{self, migration};
 use crate::state::store::Store;
 
-mod cleanup;
+mod history;
+mod steps;
 #[cfg(test)]
 mod tests;
 
-type Changes = Vec<(Key, Option<Value>)>;
+/// Upper bound on the bytes of the parts that one step of a migration writes.
+const MIGRATED_BYTES_MAX: usize = 512 << 10;
+
+/// A record while a write is applied to it.
+struct Edit<'a> {
+    record: StackRecord,
+    /// What changes besides the record.
+    changes: Vec<(Key, Option<Value>)>,
+    store: &'a Store,
+    at: WriteVersion,
+}
 
 pub(super) fn plan(
     name: &str,
@@ -28,227 +36,239 @@ pub(super) fn plan(
     store: &Store,
     at: WriteVersion,
 ) -> Result<PlannedWrite, WriteError> {
-    let record = store.stack(name);
-    let changes = match (change, record) {
-        (
-            StackChange::Submit {
-                lock,
-                entry,
-                snapshot,
-                plan,
-            },
-            _,
-        ) => {
-            let mut changes = submit(name, *lock, entry, snapshot, store, at)?;
-            changes.push(plan_change(name, plan));
-            changes
+    let level = store
+        .level()
+        .require(Level::STACK_RECORDS, "changing a stack with 'shoal stack'");
+    level.map_err(|error| WriteError::Precondition(error.to_string()))?;
+
+    let stored = store.stack(name);
+    if stored.is_none() || *change == StackChange::Migrate {
+        let replaced = migration::replaced_keys(store, name);
+        if !replaced.is_empty() {
+            return Ok(migrate(name, replaced, store, at));
         }
-        (StackChange::Advance(advance), Some(record)) => {
-            return self::advance(record, advance, store, at);
-        }
-        (StackChange::ReportCopies { id, copies }, Some(record))
-            if record.current.id == *id
-                && record.current.progress.state == ReleaseState::Running =>
-        {
-            report_copies(record, copies)
-        }
-        (StackChange::Forget { version }, Some(record))
-            if record.version == *version && !record.is_active() =>
-        {
-            vec![(Key::stack(name), None)]
-        }
-        (
-            StackChange::Advance(_) | StackChange::ReportCopies { .. } | StackChange::Forget { .. },
-            _,
-        ) => {
-            return Err(WriteError::OutOfSequence);
-        }
-    };
-    Ok(PlannedWrite {
-        changes,
-        ..PlannedWrite::unchanged(at.index)
-    })
+    }
+    if stored.is_none() && store.stacks().count() >= SERVICES_MAX {
+        return Err(WriteError::Precondition(format!(
+            "the cluster has {SERVICES_MAX} stacks, which is the limit"
+        )));
+    }
+
+    let mut edit = Edit::new(name, store, at);
+    match change {
+        StackChange::Begin(request) => drop(edit.begin(request)),
+        StackChange::Abandon { id, cause } => edit.abandon(*id, cause),
+        StackChange::Submit(submit) => edit.submit(submit)?,
+        StackChange::Advance(advance) => edit.advance(advance)?,
+        StackChange::ReportCopies { id, copies } => edit.report_copies(*id, copies)?,
+        StackChange::Migrate => {}
+        StackChange::Forget => return edit.forget(),
+    }
+    Ok(edit.finish())
 }
 
-/// Adds the end of a running release to a write by which the holder of its stack's lock takes over.
-pub(super) fn with_supersession(
-    mut planned: PlannedWrite,
-    store: &Store,
-    at: WriteVersion,
-) -> PlannedWrite {
-    for record in store.stacks().filter(|record| record.is_active()) {
-        let mut changes = planned.changes.iter();
-        let Some(lock) = changes.find_map(|change| takeover(record, change)) else {
-            continue;
-        };
+/// Plans the next step of a migration: as many parts as fit into one write, and in the end the record.
+fn migrate(name: &str, replaced: Vec<Key>, store: &Store, at: WriteVersion) -> PlannedWrite {
+    let mut planned = PlannedWrite {
+        is_first_step: true,
+        ..PlannedWrite::unchanged(at.index)
+    };
+    if store.stack(name).is_none() {
+        let stack = migration::convert(store, name);
+        let mut bytes = 0;
+        for (part, data) in stack.parts {
+            if store.stack_part(name, part).is_some() {
+                continue;
+            }
+            bytes += data.len();
+            if bytes > MIGRATED_BYTES_MAX && !planned.changes.is_empty() {
+                return planned;
+            }
+            planned.changes.push((
+                Key::stack_part(name, part),
+                Some(Value::StackPart(data.into())),
+            ));
+        }
 
-        let record = superseded(record, &lock.holder, at);
-        planned.changes.extend(end(&record, store));
-        planned.changes.push(record_change(record));
+        let mut edit = Edit {
+            record: stack.record,
+            changes: planned.changes,
+            store,
+            at,
+        };
+        edit.end_running(ReleaseState::Failed, "the upgrade to 0.8 ended it");
+        edit.set_part(Part::Plan, None);
+        edit.changes
+            .push((Key::stack(name), Some(Value::Stack(edit.record))));
+        planned.changes = edit.changes;
     }
+
+    planned
+        .changes
+        .extend(replaced.into_iter().map(|key| (key, None)));
     planned
 }
 
-/// Returns the lock whose holder takes a stack over with this change.
-fn takeover(record: &StackRecord, change: &(Key, Option<Value>)) -> Option<Lock> {
-    let (Key::Object(Kind::Config, _), Some(Value::Object(config))) = change else {
-        return None;
-    };
-    if config.head.name != record.lock {
-        return None;
-    }
-    Lock::read(&config.head).filter(|lock| lock.phase == Phase::Writing)
-}
+impl<'a> Edit<'a> {
+    fn new(name: &str, store: &'a Store, at: WriteVersion) -> Self {
+        let stored = store.stack(name);
+        let record = stored.cloned().unwrap_or_else(|| StackRecord {
+            name: name.to_owned(),
+            ..StackRecord::default()
+        });
 
-fn submit(
-    name: &str,
-    lock: ObjectId,
-    entry: &ReleaseEntry,
-    snapshot: &Snapshot,
-    store: &Store,
-    at: WriteVersion,
-) -> Result<Changes, WriteError> {
-    let head = store.object(Kind::Config, lock);
-    let held = head.and_then(Lock::read);
-    let (Some(head), Some(held)) = (
-        head,
-        held.filter(|held| !held.labels.contains_key(LOCK_SUPERSEDED.name)),
-    ) else {
-        return Err(WriteError::Precondition(format!(
-            "this command has lost the lock of stack {name}, and has changed no service; run it again if it is still wanted"
-        )));
-    };
-
-    let mut changes = vec![(Key::Object(Kind::Config, lock), None)];
-    let mut earlier = Vec::new();
-    if let Some(before) = store.stack(name) {
-        let before = superseded(before, &held.holder, at);
-        changes.extend(ended_holds(&before, store));
-        earlier.extend(before.releases().cloned());
-    }
-    earlier.drain(..earlier.len().saturating_sub(RELEASES_MAX - 1));
-
-    changes.push(record_change(StackRecord {
-        name: name.to_owned(),
-        lock: head.name.clone(),
-        version: at.index,
-        current: ReleaseEntry {
-            started: at.wall,
-            updated: at.wall,
-            ..entry.clone()
-        },
-        earlier,
-        snapshot: snapshot.clone(),
-        copies: Copies::default(),
-    }));
-    Ok(changes)
-}
-
-fn advance(
-    record: &StackRecord,
-    advance: &Advance,
-    store: &Store,
-    at: WriteVersion,
-) -> Result<PlannedWrite, WriteError> {
-    let is_paused = advance.effect != Effect::None && releases::successor(record, store).is_some();
-    if record.version != advance.version || !record.is_active() || is_paused {
-        return Err(WriteError::OutOfSequence);
-    }
-
-    let mut changes = match (&advance.effect, advance.effect.to_write(record.current.id)) {
-        (_, Some(write)) => plan_write(&write, store, |_| false, at)?.changes,
-        (Effect::Remove(ids), None) => {
-            let existing = ids.iter().filter(|id| store.service(**id).is_some());
-            existing.map(|id| (Key::Service(*id), None)).collect()
+        let mut edit = Self {
+            record,
+            changes: Vec::new(),
+            store,
+            at,
+        };
+        if stored.is_some_and(|record| stacks::is_gone(store, record)) {
+            edit.forget_past();
         }
-        (Effect::CleanUp(cleanup), None) => cleanup::changes(record, cleanup, store, at),
-        (_, None) => Changes::new(),
-    };
-
-    let mut next = record.clone();
-    next.version = at.index;
-    next.current.updated = at.wall;
-    next.current.progress.clone_from(&advance.progress);
-    next.snapshot.clone_from(&advance.snapshot);
-    if !next.is_active() {
-        next.snapshot.checkpoint.clear();
-        changes.extend(end(record, store));
-    } else if let Some(plan) = &advance.plan {
-        changes.extend(ended_holds(record, store));
-        changes.push(plan_change(&record.name, plan));
+        edit
     }
 
-    changes.push(record_change(next));
-    Ok(PlannedWrite {
-        changes,
-        ..PlannedWrite::unchanged(at.index)
-    })
-}
-
-/// The version of the record stays, so that the report conflicts with no step.
-fn report_copies(record: &StackRecord, copies: &Copies) -> Changes {
-    if copies.sequence <= record.copies.sequence {
-        return Changes::new();
-    }
-    vec![record_change(StackRecord {
-        copies: copies.clone(),
-        ..record.clone()
-    })]
-}
-
-/// Returns a record whose last release has a result. If it has none yet, the command `holder` supersedes it.
-fn superseded(record: &StackRecord, holder: &str, at: WriteVersion) -> StackRecord {
-    let mut record = record.clone();
-    if !record.is_active() {
-        return record;
-    }
-    tracing::info!(stack = record.name, holder, "a release is superseded");
-
-    let progress = &mut record.current.progress;
-    progress.cause = match progress.state {
-        ReleaseState::Undoing => format!("{holder} took over during its undo; {}", progress.cause),
-        _ => format!("{holder} took over"),
-    };
-    progress.state = ReleaseState::Superseded;
-    progress.wait.clear();
-
-    record.version = at.index;
-    record.current.updated = at.wall;
-    record.snapshot.checkpoint.clear();
-    record
-}
-
-/// Returns the changes that free what the last release of a stack has kept.
-fn end(record: &StackRecord, store: &Store) -> Changes {
-    let mut changes = ended_holds(record, store);
-    changes.push((Key::release_plan(&record.name), None));
-    changes
-}
-
-fn ended_holds(record: &StackRecord, store: &Store) -> Changes {
-    let mut changes = Changes::new();
-    for (id, service, _) in store.services() {
-        if service
-            .hold
-            .is_some_and(|hold| hold.token == record.current.id)
-        {
-            let service = ServiceObject {
-                hold: None,
-                ..service.clone()
-            };
-            changes.push((Key::Service(id), Some(Value::Service(service))));
+    fn finish(mut self) -> PlannedWrite {
+        self.trim_history();
+        let name = &self.record.name;
+        let is_changed = match self.store.stack(name) {
+            Some(stored) => *stored != self.record,
+            None => !self.record.history.is_empty(),
+        };
+        if is_changed {
+            self.changes
+                .push((Key::stack(name), Some(Value::Stack(self.record))));
+        }
+        PlannedWrite {
+            changes: self.changes,
+            ..PlannedWrite::unchanged(self.at.index)
         }
     }
-    changes
-}
 
-fn record_change(record: StackRecord) -> (Key, Option<Value>) {
-    (Key::stack(&record.name), Some(Value::Stack(record)))
-}
+    fn submit(&mut self, submit: &Submit) -> Result<(), WriteError> {
+        let position = self.begin(&submit.request);
+        match self.record.history[position].progress.state {
+            ReleaseState::Begun => {}
+            // A request that was sent again has no second effect, and one that was delayed has none.
+            ReleaseState::Abandoned => {
+                return Err(WriteError::Precondition(
+                    "this command has ended".to_owned(),
+                ));
+            }
+            _ => return Ok(()),
+        }
+        self.check_order(position, &submit.request)?;
+        if self.record.version != submit.version {
+            return Err(WriteError::OutOfSequence);
+        }
 
-fn plan_change(stack: &str, plan: &[u8]) -> (Key, Option<Value>) {
-    (
-        Key::release_plan(stack),
-        Some(Value::ReleasePlan(plan.to_vec().into())),
-    )
+        let is_fresh = !self.record.is_unproven && self.record.running().is_none();
+        if is_fresh && submit.is_unproven && submit.request.command == Command::Deploy {
+            self.record.pruned.clear();
+        }
+        if let Some(rollback) = &submit.rollback {
+            self.set_part(Part::Rollback, Some(rollback));
+            self.record.routes.clone_from(&submit.routes);
+        }
+        self.record.is_unproven |= submit.is_unproven;
+
+        self.end_running(
+            ReleaseState::Superseded,
+            &format!("{} took over", submit.request.title()),
+        );
+        self.note_submission(position, submit);
+        self.set_part(Part::Plan, Some(&submit.plan));
+        self.record.version = self.at.index;
+        self.record.last_step = self.at.index;
+        self.record.snapshot.clone_from(&submit.snapshot);
+        self.record.copies = Copies::default();
+        Ok(())
+    }
+
+    /// The last step stays, so that the report conflicts with no step.
+    fn report_copies(&mut self, id: u64, copies: &Copies) -> Result<(), WriteError> {
+        let running = self.record.running();
+        if !running.is_some_and(|entry| {
+            entry.request.id == id && entry.progress.state == ReleaseState::Running
+        }) {
+            return Err(WriteError::OutOfSequence);
+        }
+
+        if copies.sequence > self.record.copies.sequence {
+            self.record.copies.clone_from(copies);
+        }
+        Ok(())
+    }
+
+    fn forget(mut self) -> Result<PlannedWrite, WriteError> {
+        if self.record.running().is_some() || stacks::exists(self.store, &self.record.name) {
+            return Err(WriteError::OutOfSequence);
+        }
+
+        self.forget_past();
+        self.changes.push((Key::stack(&self.record.name), None));
+        Ok(PlannedWrite {
+            changes: self.changes,
+            ..PlannedWrite::unchanged(self.at.index)
+        })
+    }
+
+    /// Gives a running release a result that it has not reached by itself.
+    fn end_running(&mut self, state: ReleaseState, cause: &str) {
+        self.end_holds();
+        let updated = self.at.wall;
+        let Some(entry) = self.running_mut() else {
+            return;
+        };
+
+        tracing::info!(
+            revision = entry.revision,
+            cause,
+            "a release ends before its result"
+        );
+        let progress = &mut entry.progress;
+        progress.cause = match progress.state {
+            ReleaseState::Undoing => format!("{cause} during its undo; {}", progress.cause),
+            _ => cause.to_owned(),
+        };
+        progress.state = state;
+        progress.wait.clear();
+        entry.updated = updated;
+    }
+
+    /// Ends the holds of the running release.
+    fn end_holds(&mut self) {
+        let Some(token) = self.record.running().map(|entry| entry.request.id) else {
+            return;
+        };
+
+        for (id, service, _) in self.store.services() {
+            if service.hold.is_some_and(|hold| hold.token == token) {
+                let service = ServiceObject {
+                    hold: None,
+                    ..service.clone()
+                };
+                self.changes
+                    .push((Key::Service(id), Some(Value::Service(service))));
+            }
+        }
+    }
+
+    fn running_mut(&mut self) -> Option<&mut Entry> {
+        let mut entries = self.record.history.iter_mut();
+        entries.find(|entry| entry.progress.state.is_active())
+    }
+
+    /// Writes or removes a part. That replaces an earlier change of it in this write.
+    fn set_part(&mut self, part: Part, bytes: Option<&[u8]>) {
+        let key = Key::stack_part(&self.record.name, part);
+        self.changes.retain(|(changed, _)| *changed != key);
+        if self.store.stack_part(&self.record.name, part) != bytes {
+            self.changes.push((
+                key,
+                bytes.map(|bytes| Value::StackPart(bytes.to_vec().into())),
+            ));
+        }
+    }
 }

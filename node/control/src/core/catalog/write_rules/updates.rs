@@ -7,6 +7,7 @@
 use shoal_protocol::docker_api::TaskBlocker;
 use shoal_protocol::object::Sealed;
 use shoal_protocol::spec::ServiceSpec;
+use shoal_protocol::stack::ReleaseState;
 use shoal_protocol::value::{ServiceObject, UpdateState};
 use shoal_protocol::{ServiceId, TaskState};
 
@@ -43,7 +44,8 @@ pub(super) fn history(
     }
 
     let credentials = current.credentials.clone();
-    let is_known_good = is_known_good(id, current, store);
+    let is_known_good =
+        is_known_good(id, current, store) && !(rollback && is_release_undone(spec, store));
     let (previous_spec, previous_credentials) = match (is_known_good, rollback) {
         (_, false) if has_never_run(id, current, spec, store) => (None, credentials),
         (true, _) => (Some(current.spec.clone()), credentials),
@@ -85,6 +87,13 @@ fn is_known_good(id: ServiceId, current: &ServiceObject, store: &Store) -> bool 
             current.rolled_back || !replaces_tasks || !has_older_tasks(id, current, store)
         }
     }
+}
+
+/// Returns whether the release of a service's stack has failed, and is being undone. The version that the service then leaves
+/// is no rollback target, even if the service itself has not failed.
+fn is_release_undone(spec: &ServiceSpec, store: &Store) -> bool {
+    let running = spec.stack().and_then(|stack| store.stack(stack)?.running());
+    running.is_some_and(|entry| entry.progress.state == ReleaseState::Undoing)
 }
 
 /// Returns whether a service of a stack has only had versions that failed to run, and `next` is another one. A rollback

@@ -1,61 +1,51 @@
-use serde_json::{Value as Json, json};
-use shoal_protocol::labels::table::{HISTORY, LOCK_PHASE, LOCKED_BY, RESULT, ROLLBACK, UNFINISHED};
-use shoal_protocol::object::FileSpec;
+use serde_json::json;
 use shoal_protocol::spec::LABEL_STACK;
-use shoal_protocol::stack::{PHASE_BUILDING, PHASE_PLANNING, PHASE_WRITING, ReleaseProgress};
-use shoal_protocol::write::Write;
+use shoal_protocol::stack::{ReleaseProgress, Request, Snapshot};
 use shoal_protocol::write::handover::HoldStep;
-use shoal_protocol::write::stack::{Cleanup, RecordFate};
-use shoal_protocol::{ServiceId, WallTime};
+use shoal_protocol::write::stack::{Advance, Effect, End, RecordFate};
+use shoal_protocol::write::{CredentialsChange, Write};
+use shoal_protocol::{Kind, NodeId, ObjectId, ServiceId, WallTime};
 
 use super::super::tests::{apply_write, cluster};
 use super::*;
+use crate::scheduling::releases;
 
 const WEB: ServiceId = ServiceId(1);
-const LOCK: &str = "s.deploy-lock";
-
-fn create_config(store: &mut Store, name: &str, labels: Json, data: &str) -> ObjectId {
-    let id = ObjectId(u128::from(store.last_index()) << 8 | store.tombstones().count() as u128);
-    let write = Write::CreateObject {
-        kind: Kind::Config,
-        id,
-        spec: json!({"Name": name, "Labels": labels}).to_string(),
-        data: data.into(),
-        key_generation: 0,
-    };
-    apply_write(store, &write).unwrap();
-    id
-}
-
-fn lock(store: &mut Store, phase: Option<&str>) -> ObjectId {
-    let mut labels = json!({LOCKED_BY.name: "a colleague"});
-    if let Some(phase) = phase {
-        labels[LOCK_PHASE.name] = phase.into();
-    }
-    create_config(store, LOCK, labels, "x")
-}
 
 fn write(store: &mut Store, change: StackChange) -> Result<u64, String> {
     let (name, change) = ("s".to_owned(), Box::new(change));
     apply_write(store, &Write::Stack { name, change })
 }
 
-fn submission(id: u64, lock: ObjectId) -> StackChange {
-    StackChange::Submit {
-        lock,
-        entry: ReleaseEntry {
-            id,
-            revision: id,
-            ..ReleaseEntry::default()
-        },
-        snapshot: Snapshot::default(),
-        plan: vec![1],
+fn request(id: u64, services: &[&str]) -> Request {
+    let services = services.iter().map(|name| (*name).to_owned()).collect();
+    Request {
+        id,
+        services,
+        changes: "update web".to_owned(),
+        ..Request::default()
     }
+}
+
+fn submission(store: &Store, request: Request) -> StackChange {
+    StackChange::Submit(Submit {
+        version: store.stack("s").map_or(0, |record| record.version),
+        request,
+        plan: vec![1],
+        rollback: Some(vec![2]),
+        is_unproven: true,
+        ..Submit::default()
+    })
+}
+
+fn submit(store: &mut Store, request: Request) -> Result<u64, String> {
+    let change = submission(store, request);
+    write(store, change)
 }
 
 fn step(store: &Store, state: ReleaseState, effect: Effect) -> StackChange {
     StackChange::Advance(Advance {
-        version: store.stack("s").unwrap().version,
+        last_step: store.stack("s").unwrap().last_step,
         progress: ReleaseProgress {
             state,
             cause: "bad".to_owned(),
@@ -67,166 +57,273 @@ fn step(store: &Store, state: ReleaseState, effect: Effect) -> StackChange {
     })
 }
 
-fn stop_web(store: &Store) -> StackChange {
-    step(
-        store,
-        ReleaseState::Running,
-        Effect::Hold(vec![WEB], HoldStep::Stop),
-    )
+fn advance(store: &mut Store, effect: Effect) {
+    let step = step(store, ReleaseState::Running, effect);
+    write(store, step).unwrap();
 }
 
-fn end(store: &mut Store, state: ReleaseState, cleanup: Cleanup) {
-    let last = step(store, state, Effect::CleanUp(cleanup));
+fn stop_web() -> Effect {
+    Effect::Hold(vec![WEB], HoldStep::Stop)
+}
+
+fn end(store: &mut Store, state: ReleaseState) {
+    let end = End {
+        fate: RecordFate::Finish,
+        rollback: None,
+        revision: Some(vec![3]),
+    };
+    let last = step(store, state, Effect::End(end));
     write(store, last).unwrap();
 }
 
-/// Returns a cluster with the service `web`, and a running release 1 of its stack.
+fn create_service(store: &mut Store, id: ServiceId, stack: &str, container: serde_json::Value) {
+    let spec = json!({"Name": format!("{stack}_web"), "Labels": {LABEL_STACK: stack}, "TaskTemplate": {"ContainerSpec": container}});
+    apply_write(
+        store,
+        &Write::CreateService {
+            id,
+            spec: spec.to_string(),
+            credentials: None,
+        },
+    )
+    .unwrap();
+}
+
+/// Returns a cluster with the service `s_web`, and a running release 1 of its stack.
 fn running() -> Store {
     let mut store = cluster();
-    let spec = json!({"Name": "web", "Labels": {LABEL_STACK: "s"}, "TaskTemplate": {"ContainerSpec": {"Image": "a"}}});
-    let create = Write::CreateService {
-        id: WEB,
-        spec: spec.to_string(),
-        credentials: None,
-    };
-    apply_write(&mut store, &create).unwrap();
-
-    let lock = lock(&mut store, Some(PHASE_PLANNING));
-    write(&mut store, submission(1, lock)).unwrap();
+    store
+        .put(
+            Key::LEVEL,
+            Default::default(),
+            NodeId(1),
+            Some(&Value::Level(Level::CURRENT)),
+        )
+        .unwrap();
+    create_service(&mut store, WEB, "s", json!({"Image": "a"}));
+    submit(&mut store, request(1, &[])).unwrap();
     store
 }
 
-fn states(store: &Store) -> Vec<ReleaseState> {
-    let releases = store.stack("s").unwrap().releases();
-    releases.map(|release| release.progress.state).collect()
+/// Returns the number and the state of each entry.
+fn history(store: &Store) -> Vec<(u64, &'static str)> {
+    let entries = stacks::record(store, "s").history.into_iter();
+    entries
+        .map(|entry| (entry.revision, entry.progress.state.name()))
+        .collect()
 }
 
 #[test]
-fn a_submission_needs_the_lock_and_frees_it() {
+fn a_command_that_is_not_submitted_is_only_a_fact_in_the_history() {
     let mut store = running();
-    assert_eq!(store.objects(Kind::Config).count(), 0);
+    let (stop, next) = (
+        step(&store, ReleaseState::Running, stop_web()),
+        submission(&store, request(4, &[])),
+    );
+    for id in [2, 3] {
+        write(&mut store, StackChange::Begin(request(id, &[]))).unwrap();
+    }
+    write(
+        &mut store,
+        StackChange::Abandon {
+            id: 3,
+            cause: String::new(),
+        },
+    )
+    .unwrap();
+    assert_eq!(
+        history(&store),
+        [(1, "running"), (2, "begun"), (3, "abandoned")]
+    );
 
-    let error = write(&mut store, submission(2, ObjectId(99))).unwrap_err();
-    assert!(error.contains("has lost the lock"), "{error}");
-    assert_eq!(states(&store), [ReleaseState::Running]);
+    assert!(submit(&mut store, request(3, &[])).is_err());
+    assert!(write(&mut store.clone(), next).is_ok());
+    assert!(write(&mut store, stop).is_ok());
 }
 
 #[test]
-fn a_step_that_is_sent_again_has_no_second_effect() {
+fn a_submission_conflicts_only_with_a_step_that_has_an_effect() {
+    for (effect, is_accepted) in [(Effect::None, true), (stop_web(), false)] {
+        let mut store = running();
+        let next = submission(&store, request(2, &[]));
+        advance(&mut store, effect);
+        assert_eq!(write(&mut store, next).is_ok(), is_accepted);
+    }
+}
+
+#[test]
+fn a_write_that_is_sent_again_has_no_second_effect() {
     let mut store = running();
-    let stop = stop_web(&store);
+    let stop = step(&store, ReleaseState::Running, stop_web());
     write(&mut store, stop.clone()).unwrap();
     assert_eq!(
         write(&mut store, stop),
         Err(WriteError::OutOfSequence.to_string())
     );
+
+    submit(&mut store, request(1, &[])).unwrap();
+    assert_eq!(history(&store), [(1, "running")]);
+    assert!(store.service(WEB).unwrap().hold.is_some());
 }
 
 #[test]
-fn the_phase_of_a_lock_decides_whether_a_release_continues() {
-    for (phase, may_write, state) in [
-        (Some(PHASE_BUILDING), true, ReleaseState::Running),
-        (Some(PHASE_PLANNING), false, ReleaseState::Running),
-        (Some(PHASE_WRITING), false, ReleaseState::Superseded),
-        (None, false, ReleaseState::Running),
+fn a_slow_command_does_not_overwrite_one_that_began_later() {
+    for (slow, fast, is_accepted) in [
+        (&[][..], &[][..], false),
+        (&["a"], &[], false),
+        (&[], &["a"], false),
+        (&["a"], &["b"], true),
     ] {
         let mut store = running();
-        let lock = lock(&mut store, phase);
-        let stop = stop_web(&store);
-        assert_eq!(write(&mut store, stop).is_ok(), may_write, "{phase:?}");
-
-        apply_write(
-            &mut store,
-            &Write::RemoveObject {
-                kind: Kind::Config,
-                id: lock,
-            },
-        )
-        .unwrap();
-        assert_eq!(states(&store), [state], "{phase:?}");
-        let stop = stop_web(&store);
+        write(&mut store, StackChange::Begin(request(2, slow))).unwrap();
+        submit(&mut store, request(3, fast)).unwrap();
         assert_eq!(
-            write(&mut store, stop).is_ok(),
-            state.is_active(),
-            "{phase:?}"
+            submit(&mut store, request(2, slow)).is_ok(),
+            is_accepted,
+            "{slow:?}, {fast:?}"
         );
     }
 }
 
 #[test]
 fn the_holds_and_the_plan_of_a_release_end_with_it() {
-    for ending in ["fails", "is superseded", "is removed"] {
+    for is_superseded in [false, true] {
         let mut store = running();
-        let stop = stop_web(&store);
-        write(&mut store, stop).unwrap();
+        advance(&mut store, stop_web());
         assert!(releases::owns_holds(
             &store,
             store.service(WEB).unwrap().hold.unwrap().token
         ));
 
-        match ending {
-            "fails" => end(&mut store, ReleaseState::Failed, Cleanup::default()),
-            "is superseded" => {
-                let lock = lock(&mut store, Some(PHASE_PLANNING));
-                write(&mut store, submission(2, lock)).unwrap();
-                assert_eq!(
-                    states(&store),
-                    [ReleaseState::Superseded, ReleaseState::Running]
-                );
-            }
-            _ => drop(lock(&mut store, Some(PHASE_WRITING))),
+        if is_superseded {
+            submit(&mut store, request(2, &[])).unwrap();
+            assert_eq!(history(&store), [(1, "superseded"), (2, "running")]);
+        } else {
+            end(&mut store, ReleaseState::Failed);
         }
-        assert_eq!(store.service(WEB).unwrap().hold, None, "{ending}");
-        assert_eq!(store.release_plan("s").is_some(), ending == "is superseded");
+        assert_eq!(store.service(WEB).unwrap().hold, None);
+        assert_eq!(store.stack_part("s", Part::Plan).is_some(), is_superseded);
     }
 }
 
 #[test]
-fn the_last_step_updates_the_configs_that_older_clients_read() {
+fn a_release_without_changes_takes_no_number() {
     let mut store = running();
-    let history = create_config(
+    end(&mut store, ReleaseState::Succeeded);
+    submit(
         &mut store,
-        "h",
-        json!({LABEL_STACK: "s", HISTORY.name: "1"}),
-        "[]",
-    );
-    let labels = json!({LABEL_STACK: "s", ROLLBACK.name: "1", UNFINISHED.name: "true"});
-    let record = create_config(
-        &mut store,
-        "r",
-        labels,
-        r#"{"Services":[{"Name":"web","Spec":1}]}"#,
-    );
-    let unused = create_config(&mut store, "u", json!({LABEL_STACK: "s"}), "x");
-
-    let cleanup = Cleanup {
-        result: Some("succeeded".to_owned()),
-        record: RecordFate::Finish,
-        rebased: vec![("web".to_owned(), "2".to_owned())],
-        unused_files: vec![(Kind::Config, unused), (Kind::Secret, ObjectId(99))],
-    };
-    end(&mut store, ReleaseState::Succeeded, cleanup);
-
-    let labels = |id| {
-        FileSpec::read(&store.object(Kind::Config, id).unwrap().spec)
-            .unwrap()
-            .labels
-    };
-    assert_eq!(labels(history)[RESULT.name], "succeeded");
-    assert!(!labels(record).contains_key(UNFINISHED.name));
+        Request {
+            changes: String::new(),
+            ..request(2, &[])
+        },
+    )
+    .unwrap();
+    end(&mut store, ReleaseState::Succeeded);
+    submit(&mut store, request(3, &[])).unwrap();
     assert_eq!(
-        store.object_with_data(Kind::Config, record).unwrap().data,
-        br#"{"Services":[{"Name":"web","Spec":2}]}"#
+        history(&store),
+        [(1, "succeeded"), (0, "succeeded"), (2, "running")]
     );
-    assert!(store.object(Kind::Config, unused).is_none());
+}
+
+#[test]
+fn failed_builds_displace_no_stored_revision() {
+    let mut store = running();
+    end(&mut store, ReleaseState::Succeeded);
+    for id in 2..=12 {
+        submit(&mut store, request(id, &[])).unwrap();
+        end(&mut store, ReleaseState::Succeeded);
+    }
+    for id in 13..100 {
+        write(&mut store, StackChange::Begin(request(id, &[]))).unwrap();
+    }
+
+    let stack = stacks::read(&store, "s");
+    assert_eq!(stack.record.history.len(), 50);
+    assert!(
+        stack.parts.into_keys().eq([Part::Rollback]
+            .into_iter()
+            .chain((3..=12).map(Part::Revision)))
+    );
+    assert_eq!(store.stack_part("s", Part::Revision(2)), None);
+}
+
+#[test]
+fn a_removal_takes_the_history_along_and_fails_for_an_object_that_others_use() {
+    for is_shared in [false, true] {
+        let mut store = running();
+        let spec = json!({"Name": "page", "Labels": {LABEL_STACK: "s"}}).to_string();
+        let (kind, id) = (Kind::Config, ObjectId(7));
+        apply_write(
+            &mut store,
+            &Write::CreateObject {
+                kind,
+                id,
+                spec,
+                data: vec![0],
+                key_generation: 0,
+            },
+        )
+        .unwrap();
+        if is_shared {
+            let config =
+                json!({"File": {"Name": "page"}, "ConfigID": id.to_string(), "ConfigName": "page"});
+            create_service(
+                &mut store,
+                ServiceId(2),
+                "other",
+                json!({"Image": "a", "Configs": [config]}),
+            );
+        }
+
+        submit(
+            &mut store,
+            Request {
+                command: Command::Remove,
+                ..request(2, &[])
+            },
+        )
+        .unwrap();
+        advance(&mut store, Effect::Remove(vec![WEB]));
+        assert!(store.stack("s").unwrap().pruned.contains("s_web"));
+        advance(&mut store, Effect::RemoveObjects(vec![(kind, id)]));
+        end(&mut store, ReleaseState::Succeeded);
+
+        let result = if is_shared { "failed" } else { "succeeded" };
+        assert_eq!(history(&store), [(0, "superseded"), (0, result)]);
+        assert_eq!(store.object(kind, id).is_some(), is_shared);
+        assert_eq!(store.stack_part("s", Part::Rollback), None);
+    }
+}
+
+#[test]
+fn a_stack_that_dockers_client_has_removed_begins_again_and_is_forgotten() {
+    let mut store = running();
+    let later = WallTime(u64::MAX);
+    end(&mut store, ReleaseState::Succeeded);
+    assert_eq!(releases::upkeep(&store, later).count(), 0);
+    apply_write(&mut store, &Write::RemoveService { id: WEB }).unwrap();
+    assert!(stacks::read(&store, "s").parts.is_empty());
+
+    let mut again = store.clone();
+    write(&mut again, StackChange::Begin(request(2, &[]))).unwrap();
+    assert_eq!(history(&again), [(0, "succeeded"), (1, "begun")]);
+    assert_eq!(again.stack_part("s", Part::Revision(1)), None);
+
+    assert_eq!(releases::upkeep(&store, WallTime(8)).count(), 0);
+    let forget = releases::upkeep(&store, later).next().unwrap();
+    apply_write(&mut store, &forget).unwrap();
+    assert_eq!(
+        (store.stack("s"), store.stack_part("s", Part::Revision(1))),
+        (None, None)
+    );
 }
 
 #[test]
 fn a_failure_is_alerted_even_if_the_next_release_has_begun() {
     let mut store = running();
-    end(&mut store, ReleaseState::Undone, Cleanup::default());
-    let lock = lock(&mut store, Some(PHASE_PLANNING));
-    write(&mut store, submission(2, lock)).unwrap();
+    end(&mut store, ReleaseState::Undone);
+    submit(&mut store, request(2, &[])).unwrap();
 
     let alerts = releases::recent_failures(&store, WallTime(8));
     assert_eq!(alerts.len(), 1);
@@ -235,15 +332,40 @@ fn a_failure_is_alerted_even_if_the_next_release_has_begun() {
 }
 
 #[test]
-fn only_the_record_of_a_removed_stack_is_forgotten() {
-    let mut store = running();
-    let later = WallTime(u64::MAX);
-    end(&mut store, ReleaseState::Succeeded, Cleanup::default());
-    assert_eq!(releases::obsolete_records(&store, later).count(), 0);
+fn a_version_that_was_undone_is_no_target_for_the_rollback_of_its_service() {
+    for (state, is_target) in [
+        (ReleaseState::Running, true),
+        (ReleaseState::Undoing, false),
+    ] {
+        let mut store = running();
+        let mut spec = store.service_spec(WEB).unwrap().clone();
+        spec.task_template.container_spec.image = "b".to_owned();
+        let update = Write::UpdateService {
+            id: WEB,
+            version: store.service(WEB).unwrap().index,
+            spec: spec.to_json(),
+            rollback: false,
+            credentials: CredentialsChange::Keep,
+        };
+        let version = apply_write(&mut store, &update).unwrap();
+        let verdict = step(&store, state, Effect::None);
+        write(&mut store, verdict).unwrap();
 
-    apply_write(&mut store, &Write::RemoveService { id: WEB }).unwrap();
-    assert_eq!(releases::obsolete_records(&store, WallTime(8)).count(), 0);
-    let forget = releases::obsolete_records(&store, later).next().unwrap();
-    apply_write(&mut store, &forget).unwrap();
-    assert_eq!(store.stack("s"), None);
+        let rollback = step(&store, state, Effect::Rollback { id: WEB, version });
+        write(&mut store, rollback).unwrap();
+
+        assert_eq!(
+            store
+                .service_spec(WEB)
+                .unwrap()
+                .task_template
+                .container_spec
+                .image,
+            "a"
+        );
+        assert_eq!(
+            store.service(WEB).unwrap().previous_spec.is_some(),
+            is_target
+        );
+    }
 }

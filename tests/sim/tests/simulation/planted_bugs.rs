@@ -21,6 +21,13 @@ fn assert_bug_detected(bug: Bug, invariant: Invariant, first: u64) {
     });
 }
 
+/// The same for a bug in what several commands do to one stack.
+fn assert_stack_bug_detected(bug: Bug, invariant: Invariant, first: u64) {
+    assert_detected_from(first, Scenario::Stacks, invariant, |options| {
+        options.bug = Some(bug)
+    });
+}
+
 fn assert_detected_from(
     first: u64,
     scenario: Scenario,
@@ -116,6 +123,35 @@ fn a_migration_without_its_database_is_detected() {
 #[test]
 fn an_old_task_that_stops_for_an_unproven_one_is_detected() {
     assert_bug_detected(Bug::OldTaskStopsEarly, Invariant::VisitorsAreServed, 4);
+}
+
+#[test]
+fn an_inherited_service_that_nobody_judges_is_detected() {
+    assert_stack_bug_detected(Bug::SuccessorJudgesOnlyItsOwn, Invariant::StackIsWhole, 7);
+}
+
+#[test]
+fn an_inherited_service_that_is_not_undone_is_detected() {
+    assert_stack_bug_detected(Bug::SuccessorUndoesOnlyItsOwn, Invariant::StackIsWhole, 1);
+}
+
+#[test]
+fn a_partial_deployment_that_drops_the_steps_of_another_is_detected() {
+    assert_stack_bug_detected(Bug::RemainingStepsAreDropped, Invariant::StackIsWhole, 41);
+}
+
+#[test]
+fn a_submission_of_an_outdated_plan_is_detected() {
+    assert_stack_bug_detected(Bug::OutdatedPlanIsAccepted, Invariant::StackIsWhole, 13);
+}
+
+#[test]
+fn a_killed_deployment_that_the_history_lacks_is_detected() {
+    assert_stack_bug_detected(
+        Bug::BeginningIsNotStored,
+        Invariant::UnsubmittedChangesNothing,
+        0,
+    );
 }
 
 #[test]

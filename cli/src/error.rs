@@ -41,6 +41,9 @@ pub(crate) enum CliError {
         /// The complete error message.
         message: String,
     },
+    /// A plan does not fit the cluster, which may have changed since the plan was made.
+    #[error("{0}")]
+    Conflict(String),
     /// The command line is invalid.
     #[error("{0}")]
     Misused(String),
@@ -86,6 +89,7 @@ impl CliError {
             | Self::Disconnected(_)
             | Self::Template(_)
             | Self::NoSuchService { .. }
+            | Self::Conflict(_)
             | Self::Detached
             | Self::Failed(_) => 1,
             Self::Misused(_) => 2,
@@ -101,9 +105,9 @@ impl CliError {
                 message: format!("{message}\n{hint}"),
             },
             Self::Disconnected(text) => Self::Disconnected(format!("{text}\n{hint}")),
-            Self::Failed(text) | Self::NoSuchService { message: text, .. } => {
-                Self::Failed(format!("{text}\n{hint}"))
-            }
+            Self::Failed(text)
+            | Self::Conflict(text)
+            | Self::NoSuchService { message: text, .. } => Self::Failed(format!("{text}\n{hint}")),
             Self::Unreachable { .. }
             | Self::Template(_)
             | Self::Misused(_)
@@ -135,6 +139,27 @@ impl CliError {
         )
     }
 
+    /// Returns true if a write of another client can be the cause.
+    pub(crate) fn is_conflict(&self) -> bool {
+        matches!(
+            self,
+            Self::Conflict(_)
+                | Self::Daemon {
+                    status: 404 | 409,
+                    ..
+                }
+        ) || self.is(KnownError::OutOfSequence)
+    }
+
+    /// Replaces the message. A conflict stays one.
+    pub(crate) fn reworded(self, message: impl FnOnce(&Self) -> String) -> Self {
+        if self.is_conflict() {
+            Self::Conflict(message(&self))
+        } else {
+            Self::Failed(message(&self))
+        }
+    }
+
     /// Returns true if the daemon does not know the requested object.
     pub(crate) fn is_not_found(&self) -> bool {
         matches!(self, Self::Daemon { status: 404, .. })
@@ -148,6 +173,9 @@ pub(crate) fn decode_error(error: serde_json::Error) -> CliError {
 
 impl From<shoal_plan::PlanError> for CliError {
     fn from(error: shoal_plan::PlanError) -> Self {
+        if matches!(error, shoal_plan::PlanError::Refused { .. }) {
+            return Self::Conflict(error.to_string());
+        }
         Self::Failed(error.to_string())
     }
 }

@@ -262,13 +262,36 @@ impl Request {
         format!("'shoal stack {}' of {}", self.command.name(), self.author)
     }
 
+    /// Refuses a command that would overwrite one which began later, as a slow build would do to the next commit. A command
+    /// without changes only disturbs a release that still runs.
+    pub fn check_order(&self, history: &[Entry], has_changes: bool) -> Result<(), Overtaken> {
+        let mut later = history
+            .iter()
+            .skip_while(|entry| entry.request.id != self.id)
+            .skip(1);
+        let newer = later.find(|entry| {
+            let state = entry.progress.state;
+            state.is_submitted()
+                && (has_changes || state.is_active())
+                && entry.request.overlaps(self)
+        });
+        newer.map_or(Ok(()), |entry| Err(Overtaken(entry.request.title())))
+    }
+
     /// Returns true if two commands are about at least one common service.
-    pub fn overlaps(&self, other: &Self) -> bool {
+    fn overlaps(&self, other: &Self) -> bool {
         self.services.is_empty()
             || other.services.is_empty()
             || !self.services.is_disjoint(&other.services)
     }
 }
+
+/// A command that began later was submitted first. This has its title.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "no service was changed, as {0} began later and was submitted first; run this command again if it is still wanted"
+)]
+pub struct Overtaken(String);
 
 impl StackRecord {
     /// Returns the highest index in the record.

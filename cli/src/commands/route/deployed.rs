@@ -40,9 +40,9 @@ pub(crate) async fn working(
     let mut statuses = RouteStatuses::new();
     while let Some((name, result)) = results.next().await {
         let result = result.map_err(|error| {
-            CliError::Failed(format!(
-                "nothing was changed, as route {name} could not be checked: {error}"
-            ))
+            error.reworded(|error| {
+                format!("nothing was changed, as route {name} could not be checked: {error}")
+            })
         })?;
         if failure(&result).is_none() {
             statuses.insert(name, result.status);

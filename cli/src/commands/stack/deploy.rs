@@ -1,5 +1,6 @@
 //! The command `shoal stack deploy`.
 
+use crate::compose;
 use shoal_protocol::stack::Request;
 
 use super::stages::plan::{DeployFlags, Planner, ResolveImage};
@@ -46,7 +47,9 @@ pub(crate) async fn run(client: &Client, args: DeployArgs) -> Result<(), CliErro
     let stack = match args.files.load_stack(args.stack.as_deref()) {
         Ok(stack) => stack,
         Err(error) => {
-            if let Some(name) = args.stack.clone().or_else(|| args.files.project_name()) {
+            // If the named files give no name, a `stack rollback` in this directory would mean its default project.
+            let name = args.stack.clone().or_else(|| args.files.project_name());
+            if let Some(name) = name.or_else(|| compose::project_name().ok().flatten()) {
                 Submitter::note_failure(client, &name, &args.release, &mut Signals::listen()?)
                     .await;
             }

@@ -51,7 +51,7 @@ pub(crate) async fn run(client: &Client, args: RmArgs) -> Result<(), CliError> {
     let mut failures = Vec::new();
     for (stack, volumes) in removals {
         match remove(client, stack, &args, &volumes, &mut signals).await {
-            Err(CliError::Failed(cause)) => {
+            Err(CliError::Failed(cause) | CliError::Conflict(cause)) => {
                 eprintln!("{cause}");
                 failures.push(format!(
                     "failed to remove some resources from stack: {stack}"

@@ -11,7 +11,6 @@ use super::stages::submit::{ReleaseArgs, Submitter};
 use super::stages::{plan, record, watch};
 use crate::client::Client;
 use crate::error::CliError;
-use crate::output::print_line;
 
 /// Flags of `stack rollback`.
 #[derive(Debug, clap::Args)]
@@ -43,7 +42,7 @@ pub(crate) async fn run(client: &Client, args: RollbackArgs) -> Result<(), CliEr
             submitter
                 .abandon("the deployment before it was not submitted")
                 .await;
-            return decline(deployment);
+            return Err(declined(deployment));
         }
     }
 
@@ -54,17 +53,14 @@ pub(crate) async fn run(client: &Client, args: RollbackArgs) -> Result<(), CliEr
     }
 }
 
-/// Says that a deployment has left nothing to undo. If its client may still be at work, the user may have meant the one before
-/// it, so that is no success.
-fn decline(deployment: &Entry) -> Result<(), CliError> {
-    let advice = "run this again to undo the one before";
-    if deployment.progress.state == ReleaseState::Abandoned {
-        return print_line(&format!(
-            "nothing to change, as the last deployment failed before it changed anything; {advice}"
-        ));
-    }
-    Err(CliError::Failed(format!(
-        "nothing was changed, as the last deployment, by {}, was not submitted: its client was killed, or is still at work; {advice}",
+/// Says that a deployment has left nothing to undo. The user may have meant the one before it, so that is no success.
+fn declined(deployment: &Entry) -> CliError {
+    let cause = match deployment.progress.state {
+        ReleaseState::Abandoned => &deployment.progress.cause,
+        _ => "its client was killed, or is still at work",
+    };
+    CliError::Failed(format!(
+        "nothing was changed, as the last deployment, by {}, was not submitted: {cause}; run this again to undo the one before",
         deployment.request.author
-    )))
+    ))
 }

@@ -35,8 +35,7 @@ pub(crate) use flags::ReleaseArgs;
 
 /// Upper bound on the plans of one command. A running release outdates a plan with each service that it writes.
 const PLANS_MAX: usize = 200;
-/// The same for plans whose objects another command has written first.
-const OBJECT_CONFLICTS_MAX: usize = 3;
+
 /// Timeout for noting a failure in the history. The cluster may be what has failed.
 const ABANDON_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -67,7 +66,8 @@ struct Once {
     estimated: BTreeSet<String>,
     /// True if any of its drafts has had something to do.
     has_changes: bool,
-    object_conflicts: usize,
+    /// The message of the last conflict.
+    conflict: String,
 }
 
 impl<'a> Submitter<'a> {
@@ -129,6 +129,10 @@ impl<'a> Submitter<'a> {
         work: impl Future<Output = Result<T, CliError>>,
     ) -> Result<T, CliError> {
         let result = self.signals.interrupt(work).await;
+        self.end_on_failure(result).await
+    }
+
+    async fn end_on_failure<T>(&self, result: Result<T, CliError>) -> Result<T, CliError> {
         // The error is not stored, as it may quote a password.
         match &result {
             Ok(_) => {}
@@ -164,16 +168,24 @@ impl<'a> Submitter<'a> {
             images: Some(images),
             ..Once::default()
         };
+        if args.dry_run {
+            return once
+                .print_dry_run(&self.prepare(plan()).await?)
+                .map(|()| None);
+        }
 
         for _ in 0..PLANS_MAX {
-            let planned = self.prepare(plan()).await?;
-            if args.dry_run {
-                return once.print_dry_run(&planned).map(|()| None);
-            }
+            let attempt = async {
+                let planned = plan().await?;
+                let submission = once.upload(client, args, &request, &planned).await?;
+                Ok((planned, submission))
+            };
+            let attempt = self.signals.interrupt(attempt).await;
 
-            if let Some(submission) = self
-                .prepare(once.upload(client, args, &request, &planned))
-                .await?
+            if !attempt
+                .as_ref()
+                .is_err_and(|error| once.is_new_conflict(error))
+                && let (planned, submission) = self.end_on_failure(attempt).await?
                 && let Some(warnings) = self.send(&submission).await?
             {
                 if let Some(running) = &planned.cluster.record.running {
@@ -238,19 +250,30 @@ impl Once {
         lines.iter().try_for_each(|line| print_line(line))
     }
 
-    /// Sends the images and creates the objects of a draft. Returns its submission; `None` if the draft is outdated.
+    /// Sends the images and creates the objects of a draft. Returns its submission.
     async fn upload(
         &mut self,
         client: &Client,
         args: &ReleaseArgs,
         request: &Request,
         Planned { draft, cluster }: &Planned,
-    ) -> Result<Option<Submission>, CliError> {
+    ) -> Result<Submission, CliError> {
+        // The submission would be refused, and leave the uploads behind.
+        let order = request.check_order(&cluster.record.history, !draft.describe().is_empty());
+        order.map_err(|error| CliError::Failed(error.to_string()))?;
+
         self.warn(draft.warnings.clone());
         self.print(draft.describe_notes())?;
         if let Some(images) = self.images.take() {
             self.has_changes |= !images.describe().is_empty();
-            images.send(client).await?;
+            // No later plan sends them again, so this is no conflict.
+            images.send(client).await.map_err(|error| {
+                if error.is_conflict() {
+                    CliError::Failed(error.to_string())
+                } else {
+                    error
+                }
+            })?;
         }
         self.has_changes |= !draft.describe().is_empty();
 
@@ -268,14 +291,7 @@ impl Once {
                 .extend(is_on_a_node(client, image).await?.then(|| image.clone()));
         }
 
-        prepared.file_ids = match objects::create(client, draft).await {
-            Ok(ids) => ids,
-            Err(failure) if failure.is_conflict && self.object_conflicts < OBJECT_CONFLICTS_MAX => {
-                self.object_conflicts += 1;
-                return Ok(None);
-            }
-            Err(failure) => return Err(failure.error),
-        };
+        prepared.file_ids = objects::create(client, draft).await?;
         self.print(
             draft
                 .storage
@@ -312,7 +328,14 @@ impl Once {
                 .extend(login.map(|login| (name.clone(), login)));
         }
         check_size(&submission)?;
-        Ok(Some(submission))
+        Ok(submission)
+    }
+
+    /// Returns true if another plan may succeed. A conflict with another command does not occur twice in a row, since the next
+    /// plan knows what that command has written.
+    fn is_new_conflict(&mut self, error: &CliError) -> bool {
+        let message = error.to_string();
+        error.is_conflict() && std::mem::replace(&mut self.conflict, message.clone()) != message
     }
 
     /// Prints the warnings that are new.
@@ -342,4 +365,24 @@ fn check_size(submission: &Submission) -> Result<(), CliError> {
         bytes.div_ceil(1 << 20),
         PLAN_BYTES_MAX >> 20
     )))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_conflict_is_final_when_it_occurs_twice_in_a_row() {
+        let taken = |name| CliError::Conflict(format!("secret {name} already exists"));
+        let gone = CliError::Daemon {
+            status: 404,
+            message: "service a not found".to_owned(),
+        };
+        let cancelled = CliError::Failed("cancelled".to_owned());
+
+        let mut once = Once::default();
+        let repeats = [gone, taken("v2"), taken("v3"), taken("v3"), cancelled]
+            .map(|error| once.is_new_conflict(&error));
+        assert_eq!(repeats, [true, true, true, false, false]);
+    }
 }

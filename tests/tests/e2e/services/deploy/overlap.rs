@@ -98,8 +98,8 @@ fn a_deployment_that_fails_early_neither_stops_nor_rolls_back_the_one_before() -
             app.start("failed", &[&["deploy", "app"], &flags[..]].concat())?
                 .ends_with(1)?;
             let mut rollback = app.start("rollback", &["rollback", "app"])?;
-            rollback.ends_with(0)?;
-            rollback.says("nothing to change, as the last deployment failed")?;
+            rollback.ends_with(1)?;
+            rollback.says("nothing was changed, as the last deployment")?;
         }
 
         let mut other = app.start(
@@ -117,6 +117,24 @@ fn a_deployment_that_fails_early_neither_stops_nor_rolls_back_the_one_before() -
         second.ends_with(0)?;
         other.ends_with(0)?;
         ensure!(app.shoal.ok(&["exec", "app_web", "sh", "-c", "echo $V"])? == "2\n");
+        Ok(())
+    })
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_deployment_that_a_removal_overtakes_creates_nothing() -> Result<()> {
+    with_first_migration(|app, mut first| {
+        app.finish_migration("1")?;
+        first.ends_with(0)?;
+        let mut slow = app.deploy_until_begun("2")?;
+        app.start("rm", &["rm", "app"])?.ends_with(0)?;
+
+        kill_process(Pid::from_child(&slow.child), Signal::CONT)?;
+        slow.ends_with(1)?;
+        slow.says("began later and was submitted first")?;
+        let networks = app.shoal.ok(&["network", "ls"])?;
+        ensure!(!networks.contains("app_default"), "{networks}");
         Ok(())
     })
 }

@@ -5,33 +5,17 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 use shoal_plan::Draft;
 use shoal_protocol::Kind;
-use shoal_protocol::docker_api::{Created, KnownError, NetworkCreated};
+use shoal_protocol::docker_api::{Created, NetworkCreated};
 
 use crate::client::{Client, escape};
 use crate::error::CliError;
 use crate::output::{print_line, warn};
 
-/// An object could not be written.
-pub(super) struct Failure {
-    pub(super) error: CliError,
-    /// True if another command has created, changed or removed it since the draft was made.
-    pub(super) is_conflict: bool,
-}
-
-impl From<CliError> for Failure {
-    fn from(error: CliError) -> Self {
-        Self {
-            error,
-            is_conflict: false,
-        }
-    }
-}
-
 /// Returns the IDs of the new secrets and configs.
 pub(super) async fn create(
     client: &Client,
     draft: &Draft,
-) -> Result<BTreeMap<(Kind, String), String>, Failure> {
+) -> Result<BTreeMap<(Kind, String), String>, CliError> {
     for network in &draft.networks {
         print_line(&format!("Creating network {}", network.name))?;
         let created = client.post("/networks/create", network).await;
@@ -70,15 +54,6 @@ pub(super) async fn create(
 }
 
 /// Says which request has failed.
-fn failed(verb: &str, kind: Kind, name: &str) -> impl FnOnce(CliError) -> Failure {
-    move |error| Failure {
-        is_conflict: matches!(
-            error,
-            CliError::Daemon {
-                status: 404 | 409,
-                ..
-            }
-        ) || error.is(KnownError::OutOfSequence),
-        error: CliError::Failed(format!("failed to {verb} {} {name}: {error}", kind.name())),
-    }
+fn failed(verb: &str, kind: Kind, name: &str) -> impl FnOnce(CliError) -> CliError {
+    move |error| error.reworded(|error| format!("failed to {verb} {} {name}: {error}", kind.name()))
 }

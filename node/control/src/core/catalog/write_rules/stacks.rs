@@ -158,7 +158,9 @@ impl<'a> Edit<'a> {
             }
             _ => return Ok(()),
         }
-        self.check_order(position, &submit.request)?;
+        let request = &submit.request;
+        let order = request.check_order(&self.record.history, !request.changes.is_empty());
+        order.map_err(|error| WriteError::Precondition(error.to_string()))?;
         if self.record.version != submit.version {
             return Err(WriteError::OutOfSequence);
         }

@@ -1,7 +1,7 @@
 //! The entries of a stack's history, their numbers and their order, and the revisions that are kept.
 
 use shoal_protocol::stack::{Command, Entry, Part, ReleaseProgress, ReleaseState, Request};
-use shoal_protocol::write::WriteError;
+
 use shoal_protocol::write::stack::Submit;
 
 use super::Edit;
@@ -58,20 +58,6 @@ impl Edit<'_> {
         };
         if entry.request.command != Command::Deploy {
             entry.revision = 0;
-        }
-    }
-
-    /// Refuses a command that would overwrite one which began later, as a slow build would do to the next commit.
-    pub(super) fn check_order(&self, position: usize, request: &Request) -> Result<(), WriteError> {
-        let mut later = self.record.history[position + 1..].iter();
-        let newer = later
-            .rfind(|entry| entry.progress.state.is_submitted() && entry.request.overlaps(request));
-        match newer {
-            Some(newer) if !request.changes.is_empty() => Err(WriteError::Precondition(format!(
-                "no service was changed, as {} began later and was submitted first; run this command again if it is still wanted",
-                newer.request.title()
-            ))),
-            Some(_) | None => Ok(()),
         }
     }
 

@@ -186,6 +186,24 @@ fn a_slow_command_does_not_overwrite_one_that_began_later() {
 }
 
 #[test]
+fn a_slow_command_without_changes_is_refused_only_while_the_later_release_runs() {
+    for has_ended in [false, true] {
+        let mut store = running();
+        let slow = Request {
+            changes: String::new(),
+            ..request(2, &[])
+        };
+        write(&mut store, StackChange::Begin(slow.clone())).unwrap();
+        submit(&mut store, request(3, &[])).unwrap();
+        if has_ended {
+            end(&mut store, ReleaseState::Succeeded);
+        }
+
+        assert_eq!(submit(&mut store, slow).is_ok(), has_ended);
+    }
+}
+
+#[test]
 fn the_holds_and_the_plan_of_a_release_end_with_it() {
     for is_superseded in [false, true] {
         let mut store = running();

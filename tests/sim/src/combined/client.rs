@@ -49,7 +49,7 @@ enum Stage {
     /// It plans from this time on.
     Planning(Time),
     /// It sends this submission from this time on.
-    Submitting(Time, StackChange),
+    Submitting(Time, Box<StackChange>),
     Abandoning,
 }
 
@@ -149,14 +149,14 @@ impl Client {
             Stage::Beginning => self.beginning(),
             Stage::Submitting(from, change) if sim.now >= *from => {
                 if let (Some(Bug::OutdatedPlanIsAccepted), StackChange::Submit(submit)) =
-                    (sim.options.bug, &mut *change)
+                    (sim.options.bug, &mut **change)
                 {
                     submit.version = sim.hosts[self.peer]
                         .store()
                         .stack(STACK)
                         .map_or(0, |record| record.version);
                 }
-                write(change.clone())
+                write(StackChange::clone(change))
             }
             // Only the planted bug gets here without an entry.
             Stage::Abandoning if !is_listed => self.beginning(),
@@ -222,7 +222,7 @@ impl Client {
         };
         self.stage = Stage::Submitting(
             sim.now + self.upload,
-            submission.into_change(&stored).expect("the plan is small"),
+            Box::new(submission.into_change(&stored).expect("the plan is small")),
         );
     }
 

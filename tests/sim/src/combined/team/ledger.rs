@@ -88,7 +88,7 @@ impl Ledger {
             .iter()
             .rfind(|entry| entry.progress.state.is_submitted());
         for entry in changed {
-            self.on_result(sim, entry, Some(&state).filter(|_| last == Some(entry)));
+            self.on_result(sim, entry, (last == Some(entry)).then_some(&state));
         }
         self.check_unsubmitted(sim, &state);
         if !self.is_whole && self.broken.last() != Some(&state) {

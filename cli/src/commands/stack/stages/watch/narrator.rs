@@ -268,11 +268,7 @@ impl Narrator {
             warn(&[format!("{name} is not rolled back, as {stay}{paused}")]);
         }
 
-        if let Some(error) = conclusion
-            .undo
-            .as_ref()
-            .and_then(|outcome| Self::describe(outcome))
-        {
+        if let Some(error) = conclusion.undo.as_ref().and_then(Self::describe) {
             warn(&[format!("failed to undo this deployment: {error}")]);
         }
     }

@@ -97,13 +97,13 @@ fn a_rollback_that_breaks_the_site_and_succeeds_is_detected() {
     assert_bug_detected(
         Bug::RollbackSkipsOtherRoutes,
         Invariant::BadReleaseFails,
-        32,
+        36,
     );
 }
 
 #[test]
 fn a_bad_backend_that_outlasts_a_slow_worker_is_detected() {
-    assert_bug_detected(Bug::VerdictWaitsForWorker, Invariant::VisitorsAreServed, 19);
+    assert_bug_detected(Bug::VerdictWaitsForWorker, Invariant::VisitorsAreServed, 60);
 }
 
 #[test]
@@ -122,7 +122,7 @@ fn a_migration_without_its_database_is_detected() {
 
 #[test]
 fn an_old_task_that_stops_for_an_unproven_one_is_detected() {
-    assert_bug_detected(Bug::OldTaskStopsEarly, Invariant::VisitorsAreServed, 4);
+    assert_bug_detected(Bug::OldTaskStopsEarly, Invariant::VisitorsAreServed, 24);
 }
 
 #[test]

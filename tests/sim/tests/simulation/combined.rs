@@ -52,3 +52,13 @@ fn a_stack_ends_on_one_version_whatever_two_clients_do() {
     }
     assert_covered(&coverage, Scenario::Stacks.required());
 }
+
+#[test]
+fn the_version_that_last_served_need_not_listen_as_a_failed_one_did() {
+    let report = Scenario::Stacks.run(Scenario::Stacks.options(421));
+    assert_eq!(
+        report.violations,
+        [],
+        "replay: scripts/sim 421 --scenario stacks --log info"
+    );
+}

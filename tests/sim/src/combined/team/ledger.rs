@@ -167,6 +167,8 @@ impl Ledger {
             }
             Order::Rollback(deployment) => {
                 self.asked.extend(self.served.clone());
+                // The version before a repair may be a broken one.
+                self.has_bad_version |= self.broken.iter().any(|state| !works(state));
                 // Nobody else has done anything since that deployment began.
                 let others = self.writers.iter().filter(|other| **other != id);
                 if let Some(deployment) = deployment

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::{FailureAction, ServiceSpec, Transport};
-use shoal_protocol::value::{SlotTask, Startup};
+use shoal_protocol::value::{ServiceObject, SlotTask, Startup};
 use shoal_protocol::{ServiceId, TaskState};
 
 use crate::state::store::Store;
@@ -57,7 +57,8 @@ fn inherited(
         && store.template(service, before) != store.template(service, task)
         && !object.rolled_back
         && !object.skips_checks
-        && spec.update_policy().failure_action != FailureAction::Continue;
+        && spec.update_policy().failure_action != FailureAction::Continue
+        && !restores_previous(object, spec);
     let fixed: BTreeSet<u16> = startup
         .ports
         .range(..ephemeral_min(spec))
@@ -74,6 +75,13 @@ fn inherited(
         timeout: spec.start_timeout(Duration::from_secs(startup.seconds.into())),
         are_required,
     })
+}
+
+/// Returns true if an update has left a failed version for the one that last worked. Like a rollback, it need not listen as
+/// the failed version did.
+fn restores_previous(object: &ServiceObject, spec: &ServiceSpec) -> bool {
+    let previous = object.previous_spec.as_deref().map(ServiceSpec::read);
+    previous.is_some_and(|previous| previous.is_ok_and(|previous| spec.has_same_tasks(&previous)))
 }
 
 /// Returns the lowest port that the kernel may have chosen for a task, so that its successor gets another.

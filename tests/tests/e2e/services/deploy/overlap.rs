@@ -125,9 +125,9 @@ fn a_deployment_that_fails_early_neither_stops_nor_rolls_back_the_one_before() -
 #[ignore = "needs root"]
 fn a_deployment_that_a_removal_overtakes_creates_nothing() -> Result<()> {
     with_first_migration(|app, mut first| {
+        let mut slow = app.deploy_until_begun("2")?;
         app.finish_migration("1")?;
         first.ends_with(0)?;
-        let mut slow = app.deploy_until_begun("2")?;
         app.start("rm", &["rm", "app"])?.ends_with(0)?;
 
         kill_process(Pid::from_child(&slow.child), Signal::CONT)?;

@@ -37,7 +37,7 @@ pub struct Cluster {
     pub eligible: BTreeMap<String, Vec<String>>,
     /// The IDs of the secrets and configs that already have the data which is about to be deployed.
     pub unchanged_files: BTreeSet<String>,
-    /// The IDs of those that the daemon is going to drop, to make room for the deployment.
+    /// The IDs of those that the daemon is going to drop, to free space for the deployment.
     pub dropped_files: BTreeSet<String>,
     /// The `USER` of images by their references, for those that the daemon's node has and that the plan asks about.
     pub image_users: BTreeMap<String, String>,

@@ -22,7 +22,7 @@ mod tests;
 /// The size of the smallest file for which revisions are dropped. It also bounds the removals of one write.
 const DROPPED_BYTES_MIN: usize = 4096;
 
-/// What has to be dropped to make room.
+/// What has to be dropped to free space.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Dropped {
     pub(crate) files: Vec<(Kind, ObjectId)>,

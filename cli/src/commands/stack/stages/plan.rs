@@ -174,7 +174,7 @@ impl<'a> Planner<'a> {
             let mut draft = self.draft(stack, options, cluster).await?;
             let response = snapshot::review(self.client, &review::request(&draft, cluster)).await?;
 
-            // A file of an old revision cannot be reused if it has to make room for others. Each round rules one out.
+            // A file of an old revision cannot be reused if it is dropped to free space. Each round rules one out.
             if response
                 .dropped_files
                 .iter()

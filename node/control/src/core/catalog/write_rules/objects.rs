@@ -92,7 +92,7 @@ pub(super) fn create(
             .changes
             .push((Key::stack_part(&stack, Part::Revision(number)), None));
         planned.written.warnings.push(format!(
-            "revision {number} of stack {stack} is dropped to make room for new files"
+            "revision {number} of stack {stack} is dropped to free space for new files"
         ));
     }
     Ok(planned)

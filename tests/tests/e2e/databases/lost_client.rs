@@ -16,7 +16,7 @@ use shoal_tests::wait::wait_until;
 
 use crate::{WAIT, check, formed, load_busybox};
 
-/// The number of stacks that are deployed at once. Most of the time is spent waiting for holds to expire.
+/// The number of stacks that are deployed at once. Most of the time is spent waiting for tasks.
 const STACKS: usize = 4;
 
 /// `db` and `migrate` share a volume, which the second version replaces. It also renames `files` to `store`.
@@ -120,7 +120,6 @@ impl Stack<'_> {
                 length > 0 && !request.starts_with("GET") && !request.contains("/shoal/plan"),
             );
             if writes == 0 {
-                // There is no response to a renewal that the client has cancelled.
                 io::copy(&mut far.take(1), &mut io::sink())?;
                 client.kill()?;
                 client.wait()?;

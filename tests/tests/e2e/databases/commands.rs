@@ -251,9 +251,10 @@ fn a_new_image_that_moves_its_volume_fails_the_deployment_and_can_be_rolled_back
         }
 
         // The first rollback belongs to the refused deployment, which has changed nothing.
+        let first = shop.run("stack rollback -q shop")?;
         ensure!(
-            shop.ok("stack rollback -q shop")?
-                .contains("run this again")
+            first.code == 1 && first.stderr.contains("run this again"),
+            "{first:?}"
         );
         shop.ok("stack rollback -q shop")?;
         shop.write()

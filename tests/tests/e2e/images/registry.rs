@@ -233,7 +233,11 @@ fn scheduled_job(lab: &Lab) -> Result<()> {
         denied.code == 1 && denied.stderr.contains("the registry refuses"),
         "{denied:?}"
     );
-    shoal("stack rollback shop")?.success()?;
+    let rollback = shoal("stack rollback shop")?;
+    ensure!(
+        rollback.code == 1 && rollback.stderr.contains("nothing was changed"),
+        "{rollback:?}"
+    );
 
     shoal("service run -d shop_job")?.success()?;
     wait_until("the job runs its second image", WAIT, || {

@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::path::PathBuf;
-use std::process::Child;
+use std::process::{Child, ExitStatus};
 
 use anyhow::{Context, Result, ensure};
 use rustix::process::{Pid, Signal, kill_process};
@@ -23,6 +23,19 @@ services:
     volumes: ["data:/data"]
   web: {<<: *idle, environment: [V], depends_on: {migrate: {condition: service_completed_successfully}}}
 volumes: {data: }
+"#;
+
+/// Each version has a secret of its own.
+const FILE_WITH_SECRET: &str = r#"
+services:
+  web:
+    image: "$IMAGE"
+    command: sleep 999
+    stop_signal: KILL
+    environment: [V]
+    secrets: [key]
+    deploy: {update_config: {monitor: 1s}}
+secrets: {key: {environment: V}}
 "#;
 
 #[test]
@@ -175,21 +188,54 @@ fn a_client_that_builds_or_was_killed_holds_nobody_up_and_is_no_success() -> Res
     })
 }
 
+#[test]
+#[ignore = "needs root"]
+fn simultaneous_deployments_of_one_secret_end_on_the_version_of_one_of_them() -> Result<()> {
+    with_file(FILE_WITH_SECRET, |app| {
+        app.deploy("0")?.ends_with(0)?;
+
+        let versions = ["1", "2", "3"];
+        let clients = versions.map(|version| app.deploy(version));
+        let mut succeeded = Vec::new();
+        for (version, client) in versions.into_iter().zip(clients) {
+            let (status, output) = client?.end()?;
+            if status.success() {
+                succeeded.push(format!("{version} {version}\n"));
+            } else {
+                ensure!(
+                    output.contains("took over") || output.contains("was submitted first"),
+                    "{output}"
+                );
+            }
+        }
+
+        let script = "echo $V $(cat /run/secrets/key)";
+        let running = app.shoal.ok(&["exec", "app_web", "sh", "-c", script])?;
+        ensure!(succeeded.contains(&running), "{running:?} {succeeded:?}");
+        Ok(())
+    })
+}
+
 /// Runs a test from the moment at which the first deployment waits for its migration.
 fn with_first_migration(test: impl FnOnce(&App, Running) -> Result<()>) -> Result<()> {
+    with_file(FILE, |app| {
+        let first = app.deploy("1")?;
+        first.says("app_web waits for app_migrate")?;
+        app.logs("begin 1\n")?;
+        test(app, first)
+    })
+}
+
+/// Runs a test with a Compose file on a new node.
+fn with_file(file: &str, test: impl FnOnce(&App) -> Result<()>) -> Result<()> {
     let cluster = formed(1)?;
     let app = App {
         shoal: cluster.node(1).shoal(),
         image: load_busybox(&cluster)?,
         dir: tempfile::tempdir()?,
     };
-    fs::write(app.dir.path().join("compose.yml"), FILE)?;
-    let result = app.deploy("1").and_then(|first| {
-        first.says("app_web waits for app_migrate")?;
-        app.logs("begin 1\n")?;
-        test(&app, first)
-    });
-    check(&cluster, result)
+    fs::write(app.dir.path().join("compose.yml"), file)?;
+    check(&cluster, test(&app))
 }
 
 struct App {
@@ -272,13 +318,18 @@ impl Running {
         .map(drop)
     }
 
-    fn ends_with(&mut self, code: i32) -> Result<()> {
+    /// Waits for the client to end, and returns its status and its output.
+    fn end(&mut self) -> Result<(ExitStatus, String)> {
         let ended = wait_until("the client ends", WAIT, || {
             Ok(self.child.try_wait()?.is_some())
         });
         let output = fs::read_to_string(&self.path)?;
         ended.with_context(|| output.clone())?;
-        let status = self.child.wait()?;
+        Ok((self.child.wait()?, output))
+    }
+
+    fn ends_with(&mut self, code: i32) -> Result<()> {
+        let (status, output) = self.end()?;
         ensure!(status.code() == Some(code), "{status}: {output}");
         Ok(())
     }

@@ -172,7 +172,7 @@ pub struct ReleaseProgress {
     pub wait: String,
     /// The first cause of its failure, or what has superseded it.
     pub cause: String,
-    /// True if a route has failed.
+    /// True if a route has failed the release or, while the release is running, fails its checks now.
     pub has_failed_route: bool,
 }
 

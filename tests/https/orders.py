@@ -4,6 +4,7 @@ $VERSION is shown on its page, $SCHEMA is the number of its migrations, and $FAU
 """
 
 import os
+import signal
 import sys
 import threading
 import time
@@ -56,7 +57,9 @@ def page(request: HttpRequest) -> HttpResponse:
 
 def order(request: HttpRequest) -> HttpResponse:
     Order.objects.create()
-    Queue(connection=Redis("queue")).enqueue("os.getpid")
+    redis = Redis("queue")
+    Queue(connection=redis).enqueue("jobs.confirm")
+    redis.incr("queued")
     return HttpResponse("ordered")
 
 
@@ -96,6 +99,19 @@ def wait_for_queue() -> None:
             time.sleep(0.2)
 
 
+class Worker(SimpleWorker):
+    def _install_signal_handlers(self) -> None:
+        """RQ's handler raises an exception, which can arrive between taking a job and starting it."""
+
+
+def work() -> None:
+    stopping = threading.Event()
+    signal.signal(signal.SIGTERM, lambda *_: stopping.set())
+    while not stopping.is_set():
+        Worker(["default"], connection=Redis("queue")).work(burst=True, logging_level="WARNING")
+        time.sleep(0.5)
+
+
 def main(role: str) -> None:
     if FAULT == f"{role}-exits":
         raise ImportError("No module named 'flsak'")
@@ -106,7 +122,7 @@ def main(role: str) -> None:
         migrate()
     elif role == "worker":
         wait_for_queue()
-        SimpleWorker(["default"], connection=Redis("queue")).work()
+        work()
     else:
         time.sleep({"slow": 60, "slower": 105, "never-listens": 9999}.get(FAULT, 0))
         Server().run()

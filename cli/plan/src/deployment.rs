@@ -29,6 +29,7 @@ use crate::translation::{anonymous_volumes, binds, discovery};
 use crate::{checks, diff, handover, versions, volumes};
 
 mod exposed_secrets;
+mod followers;
 mod guard;
 mod implied_restart;
 mod members;
@@ -175,7 +176,7 @@ fn draft(
         }
         let missing = std::mem::take(&mut service.missing_variables);
         let step = ServiceStep {
-            on_failure: members::on_failure(&service, has_opted_in),
+            on_failure: members::on_failure(&service, has_opted_in, &listed),
             ..service_step(service, cluster)
         };
         missing_variables::check(&step, &missing, &chosen, cluster)?;
@@ -183,6 +184,9 @@ fn draft(
     }
     migrations::rerun(&mut draft, cluster);
     guard::offer(&inherited, &mut draft);
+    if !options.skips_checks {
+        followers::order(&sites, &mut draft);
+    }
     options.selection.drop_objects_of_others(&mut draft);
 
     changed.extend(plan_handovers(&departed, options, cluster, &mut draft)?);

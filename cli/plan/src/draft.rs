@@ -74,6 +74,8 @@ pub struct ServiceStep {
     pub(crate) after: Vec<Dependency>,
     /// The services that have to serve their new version before this one is updated.
     pub(crate) needs: Vec<String>,
+    /// The services with its image that have to be ready for visitors before this one is written.
+    pub(crate) follows: Vec<String>,
     pub(crate) on_failure: OnFailure,
     /// True if another service waits for this one to complete.
     pub(crate) is_one_shot: bool,

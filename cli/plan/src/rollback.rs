@@ -39,7 +39,7 @@ pub fn draft(stack: &str, to: Option<&str>, cluster: &Cluster) -> Result<Draft, 
         undo(member, cluster, &mut draft);
     }
     find_members(&mut draft, cluster);
-    order_by_data(&mut draft);
+    order_by_data(&mut draft, cluster);
     handover::order(&mut draft, &[], cluster)?;
 
     // A rollback that hands data, ports or routes back is not undone.
@@ -93,10 +93,10 @@ fn find_members(draft: &mut Draft, cluster: &Cluster) {
 
 /// Lets stateless services wait for the stateful ones, which may get an earlier password back. A record does not say
 /// which services depend on which.
-fn order_by_data(draft: &mut Draft) {
-    draft
-        .services
-        .sort_by_key(|step| step.spec.suits_default_guard());
+fn order_by_data(draft: &mut Draft, cluster: &Cluster) {
+    let specs = cluster.services.values().map(|service| &service.spec);
+    let is_stateless = |step: &ServiceStep| !step.spec.has_own_data(specs.clone());
+    draft.services.sort_by_cached_key(is_stateless);
 
     let mut stateful = Vec::new();
     for step in draft
@@ -104,7 +104,7 @@ fn order_by_data(draft: &mut Draft) {
         .iter_mut()
         .filter(|step| step.action != Action::Keep)
     {
-        if step.spec.suits_default_guard() {
+        if is_stateless(step) {
             step.needs.clone_from(&stateful);
         } else {
             stateful.push(step.spec.name.clone());

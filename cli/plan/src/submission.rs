@@ -9,7 +9,9 @@ use shoal_protocol::image::without_digest;
 use shoal_protocol::spec::schedule::Schedule;
 use shoal_protocol::spec::{FailureAction, ServiceSpec};
 use shoal_protocol::stack::{Request, RouteStatuses};
-use shoal_release::{Change, Dependency, Need, Plan, Pull, Purpose, RouteRules, Step, Submission};
+use shoal_release::{
+    Change, Dependency, Need, Plan, Pull, Purpose, Route, RouteRules, Step, Submission,
+};
 
 use crate::cluster::Cluster;
 use crate::draft::{Action, Draft, ServiceStep};
@@ -140,6 +142,9 @@ impl Draft {
         }
 
         let mut sites = self.sites.clone();
+        if self.purpose == Purpose::Deployment {
+            sites.extend(with_new_routes(plan, cluster));
+        }
         if let Some(predecessor) = cluster
             .record
             .running
@@ -157,6 +162,7 @@ impl Draft {
             statuses: statuses.collect(),
             sites,
             exempt,
+            are_all_judged: true,
             warms_up: plan.steps.iter().any(|step| step.change.has_new_spec())
                 || !self.members.is_empty(),
         };
@@ -250,6 +256,12 @@ impl Draft {
                 });
             }
         }
+
+        dependencies.extend(step.follows.iter().map(|name| Dependency {
+            service: name.clone(),
+            need: Need::Ready,
+            is_required: true,
+        }));
         dependencies
     }
 
@@ -296,4 +308,17 @@ impl Draft {
         }
         changes.join(", ")
     }
+}
+
+/// Returns the names of the services to which a plan gives a route that no service has now.
+fn with_new_routes(plan: &Plan, cluster: &Cluster) -> BTreeSet<String> {
+    let deployed = cluster
+        .services
+        .values()
+        .flat_map(|service| Route::of(&service.spec));
+    let deployed = BTreeSet::from_iter(deployed.map(|route| route.name()));
+
+    let planned = plan.steps.iter().flat_map(|step| Route::of(&step.spec));
+    let new = planned.filter(|route| !deployed.contains(&route.name()));
+    new.map(|route| route.service).collect()
 }

@@ -98,6 +98,10 @@ pub enum Wait {
     Service(String),
     /// The route with this name has not passed a check since all services converged.
     Route(String),
+    /// The new version of the worker with this name is watched for a crash.
+    Watch(String),
+    /// The old version of the backend with this name still runs.
+    Drain(String),
 }
 
 impl fmt::Display for Wait {
@@ -119,6 +123,8 @@ impl fmt::Display for Wait {
             } => write!(f, "{service} waits for {dependency} to {need}"),
             Self::Service(name) => write!(f, "waiting for {name} to converge"),
             Self::Route(name) => write!(f, "waiting for a good response from {name}"),
+            Self::Watch(name) => write!(f, "watching the new version of {name}"),
+            Self::Drain(name) => write!(f, "waiting for the old version of {name} to stop"),
         }
     }
 }
@@ -133,4 +139,11 @@ pub enum Outcome {
     Failed(Vec<Cause>),
     /// Somebody else has removed the service with this name, or has given it another version.
     Overtaken(String),
+}
+
+impl Outcome {
+    /// Returns true if routes have failed, and no service has.
+    pub fn is_failure_of_routes(&self) -> bool {
+        matches!(self, Self::Failed(causes) if causes.iter().all(|cause| matches!(cause, Cause::Route { .. })))
+    }
 }

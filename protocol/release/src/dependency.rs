@@ -24,6 +24,8 @@ pub(crate) enum Condition {
 pub(crate) struct Awaited {
     deadline: Deadline,
     failure: Option<Failure>,
+    /// The time since which the service has met the condition.
+    pub(crate) met_since: Option<Time>,
 }
 
 impl Awaited {
@@ -40,6 +42,7 @@ impl Awaited {
             self.failure = match condition(need, service, intent) {
                 Condition::Met => {
                     self.deadline = Deadline::default();
+                    self.met_since.get_or_insert(now);
                     return Condition::Met;
                 }
                 Condition::Pending => self.deadline.check(service, limits, now),
@@ -48,6 +51,8 @@ impl Awaited {
                 }
             };
         }
+
+        self.met_since = None;
         self.failure
             .clone()
             .map_or(Condition::Pending, Condition::Failed)
@@ -91,7 +96,7 @@ fn condition(need: Need, service: &ServiceState, intent: Intent) -> Condition {
         Need::Started => slots.count(has_started) >= wanted,
         Need::Healthy => slots.count(is_running) >= wanted,
         Need::Completed => slots.count(|task| task.state == TaskState::Complete) >= wanted,
-        Need::NewVersion => serves(service),
+        Need::NewVersion | Need::Ready => serves(service),
     };
     if is_met {
         return Condition::Met;

@@ -263,7 +263,7 @@ impl Running {
     fn advance(&self, record: &StackRecord, after: &Release, wait: String, effect: Effect) -> Work {
         let advance = Advance {
             last_step: self.last_step,
-            progress: after.report().progress(wait),
+            progress: after.report().progress(&record.name, wait),
             snapshot: after.snapshot(),
             plan: self.is_plan_new.then(|| part::encode(&self.stored)),
             effect,

@@ -174,7 +174,7 @@ pub enum Cause {
         if *has_worked {
             "responded before this deployment, and fails now"
         } else {
-            "failed before this deployment too, so nothing shows that the new version works"
+            "does not respond well, so nothing shows that this version works"
         }
     )]
     Route {
@@ -207,7 +207,7 @@ impl Cause {
             Self::Route {
                 name,
                 has_worked: false,
-            } => format!("{name} failed before and afterwards"),
+            } => format!("{name} does not respond well"),
             Self::Service { .. }
             | Self::Dependency { .. }
             | Self::NotStopped(_)

@@ -1,6 +1,7 @@
 //! Follows a changed service until it has converged, and afterwards for a crash.
 
 use shoal_protocol::spec::ServiceSpec;
+use shoal_protocol::spec::guard::WATCH_DEFAULT;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -44,7 +45,13 @@ pub struct Monitor {
     fails_on_crash: bool,
     /// True if its predecessor kept running, so that an exit with 0 is a failure too.
     must_keep_running: bool,
+    /// True if the service is unchanged, but has crashed during the release. No update shows that it has recovered.
+    #[serde(default)]
+    is_disturbed: bool,
     verdict: Verdict,
+    /// The time at which it last converged.
+    #[serde(skip)]
+    converged_at: Option<Time>,
     /// The time since which all tasks have been running.
     #[serde(skip)]
     running_since: Option<Time>,
@@ -59,7 +66,9 @@ impl Monitor {
             intent,
             fails_on_crash: false,
             must_keep_running: false,
+            is_disturbed: false,
             verdict: Verdict::Starting,
+            converged_at: None,
             running_since: None,
             tolerated: BTreeSet::new(),
         }
@@ -102,6 +111,23 @@ impl Monitor {
         }
     }
 
+    /// Returns the monitor of a service that is unchanged, and has crashed.
+    pub(crate) fn of_disturbed() -> Self {
+        Self {
+            is_disturbed: true,
+            ..Self::new(Intent::Unchanged)
+        }
+    }
+
+    /// Returns true while the new version of a worker is watched for a crash. No guard does that for a worker.
+    pub(crate) fn is_watching(&self, service: &ServiceState, now: Time) -> bool {
+        // Its update has monitored it for the first part of the watch.
+        let rest = WATCH_DEFAULT.saturating_sub(STABLE_DEFAULT);
+        self.fails_on_crash
+            && service.is_worker
+            && self.converged_at.is_some_and(|since| now < since + rest)
+    }
+
     /// Returns the change that is followed.
     pub fn intent(&self) -> Intent {
         self.intent
@@ -130,6 +156,7 @@ impl Monitor {
             (_, Status::Starting) => Verdict::Starting,
             (_, Status::Watched) => Verdict::Watched,
             (_, Status::Running) => self.stabilize(service, now),
+            (_, Status::Converged) if self.is_disturbed => self.stabilize(service, now),
             (_, Status::Converged) => Verdict::Converged,
         };
 
@@ -139,6 +166,8 @@ impl Monitor {
         if verdict == Verdict::Converged && self.verdict != Verdict::Converged {
             self.tolerated = failed_tasks(service).map(|task| task.id.clone()).collect();
         }
+        self.converged_at =
+            (verdict == Verdict::Converged).then(|| self.converged_at.unwrap_or(now));
         self.verdict = verdict;
         &self.verdict
     }
@@ -163,7 +192,7 @@ impl Monitor {
             Some(task) if self.fails_on_crash => {
                 Verdict::Failed(Failure::Crashed(task.remark.clone()))
             }
-            Some(_) if self.intent == Intent::Update => Verdict::Starting,
+            Some(_) if self.intent == Intent::Update || self.is_disturbed => Verdict::Starting,
             Some(_) | None => Verdict::Converged,
         }
     }
@@ -188,6 +217,11 @@ pub fn stable_period(service: &ServiceState) -> Duration {
         Some(config) if config.monitor > 0 => Duration::from_nanos(config.monitor),
         Some(_) | None => STABLE_DEFAULT,
     }
+}
+
+/// Returns true if a task of the current version has failed.
+pub(crate) fn has_crashed(service: &ServiceState) -> bool {
+    failed_tasks(service).next().is_some()
 }
 
 /// Returns the tasks of the current version that have failed.

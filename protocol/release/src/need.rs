@@ -15,6 +15,8 @@ pub enum Need {
     Completed,
     /// All its traffic goes to its new version, which may still be watched.
     NewVersion,
+    /// It serves its new version, and the routes of the stack have passed a check since.
+    Ready,
 }
 
 impl fmt::Display for Need {
@@ -24,6 +26,7 @@ impl fmt::Display for Need {
             Self::Healthy => "become healthy",
             Self::Completed => "complete",
             Self::NewVersion => "serve its new version",
+            Self::Ready => "be ready for visitors",
         })
     }
 }

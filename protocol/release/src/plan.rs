@@ -238,12 +238,15 @@ pub struct RouteRules {
     pub worked: BTreeSet<String>,
     /// The status that such a route had, if it must not lose its page.
     pub statuses: BTreeMap<String, u16>,
-    /// The services whose routes have to work even if they did not before. Nothing else would show that a new version
-    /// works.
+    /// The services with a new route, or with a new version behind their routes. Nothing else would show that they work.
     pub sites: BTreeSet<String>,
     /// The services whose routes are not judged.
     pub exempt: BTreeSet<String>,
-    /// True if other routes get time to respond well, for the report.
+    /// True if all other routes have to work too. They failed before, so they fail the release without undoing it: one
+    /// broken site must not prevent the repair of another.
+    #[serde(default)]
+    pub are_all_judged: bool,
+    /// True if those other routes get time to respond well.
     pub warms_up: bool,
 }
 
@@ -256,6 +259,12 @@ impl Plan {
     /// Returns true if the service of a step gets a new version, from this release or from one that it has superseded.
     pub(crate) fn is_changed(&self, step: &Step) -> bool {
         step.change.has_new_spec() || self.inherited.contains_key(&step.spec.name)
+    }
+
+    /// Returns true if the plan creates a service other than the one with this name.
+    pub(crate) fn creates_other_than(&self, name: &str) -> bool {
+        let mut steps = self.steps.iter();
+        steps.any(|step| step.change == Change::Create && step.spec.name != name)
     }
 
     /// Returns true if the failure of this service undoes the release.

@@ -126,7 +126,7 @@ impl Release {
             Action::Wait(wait) => {
                 if matches!(
                     wait,
-                    Wait::Dependency { .. } | Wait::Migration(_) | Wait::Copy(..)
+                    Wait::Dependency { .. } | Wait::Migration(_) | Wait::Copy(..) | Wait::Watch(_)
                 ) {
                     self.record(Event::Waiting(wait.clone()));
                 }
@@ -246,36 +246,30 @@ impl Release {
             return Conclusion {
                 outcome,
                 undo: None,
+                remaining: Vec::new(),
                 record,
                 routes,
             };
         };
 
         // A migration may have broken the previous version too. Its services have returned all the same.
-        let outcome = match outcome {
-            Outcome::Failed(causes)
-                if causes
-                    .iter()
-                    .all(|cause| matches!(cause, Cause::Route { .. })) =>
-            {
-                Outcome::Succeeded
-            }
-            outcome => outcome,
-        };
+        let has_returned = outcome == Outcome::Succeeded || outcome.is_failure_of_routes();
+        let changed = Vec::from_iter(undo.staying.iter().filter(|(name, stay)| {
+            *stay != Stay::RanOnce && !self.has_only_new_password(name, services)
+        }));
+        let remaining = changed.iter().filter(|(_, stay)| *stay != Stay::Overtaken);
 
-        // The specs for a rollback remain, so that a rollback finds only what has stayed, and not the good deployment before.
-        let mut staying = undo.staying.iter();
-        let is_whole = staying.all(|(name, stay)| {
-            *stay == Stay::RanOnce || self.has_only_new_password(name, services)
-        });
         Conclusion {
-            record: if outcome == Outcome::Succeeded && is_whole && is_deployment {
+            // The specs for a rollback remain, so that a rollback finds only what has stayed, and not the good deployment
+            // before.
+            record: if has_returned && changed.is_empty() && is_deployment {
                 RecordFate::Finish
             } else {
                 RecordFate::Keep
             },
             outcome: Outcome::Failed(causes.clone()),
             undo: Some(outcome),
+            remaining: remaining.map(|(name, _)| name.clone()).collect(),
             routes,
         }
     }
@@ -297,6 +291,7 @@ impl Release {
         self.report.step = changes(written);
         self.report.steps = changes(steps.len());
         self.report.is_written = written == steps.len();
+        self.report.has_failing_route = self.rollout.has_failing_route();
 
         let monitors = self.rollout.monitors().map(|(name, monitor)| Watched {
             name: name.to_owned(),

@@ -30,6 +30,9 @@ pub struct Report {
     pub is_written: bool,
     /// The services that it waits for from then on.
     pub services: Vec<Watched>,
+    /// True while a route that worked before fails its checks.
+    #[serde(default)]
+    pub has_failing_route: bool,
     /// How the release has ended; `None` while it or its undo runs.
     pub conclusion: Option<Conclusion>,
 }
@@ -127,7 +130,7 @@ pub struct UndoOutline {
     pub returning: Vec<String>,
     /// The services that stay changed.
     pub staying: Vec<(String, Stay)>,
-    /// The passwords that those have replaced.
+    /// The secrets and variables that those have replaced.
     pub replaced: Vec<ReplacedSecret>,
 }
 
@@ -136,8 +139,11 @@ pub struct UndoOutline {
 pub struct Conclusion {
     /// Its own result.
     pub outcome: Outcome,
-    /// The result of its undo, if it had one. That has succeeded once the services have returned, even if a route fails.
+    /// The result of its undo, if it had one.
     pub undo: Option<Outcome>,
+    /// The names of the services that the undo has left on their new version, and that a rollback would return.
+    #[serde(default)]
+    pub remaining: Vec<String>,
     /// What that means for the specs that a rollback restores.
     pub record: RecordFate,
     /// The last result of each route's check.
@@ -184,6 +190,30 @@ impl Outline {
     }
 }
 
+impl Conclusion {
+    /// Says what an undo has left to do, with the command for it; `None` if the stack works on its previous version, or had
+    /// no undo.
+    pub fn aftermath(&self, stack: &str) -> Option<String> {
+        let undo = self.undo.as_ref()?;
+        if !self.remaining.is_empty() {
+            let names = self.remaining.join(", ");
+            return Some(format!(
+                "the new version of {names} stays; to return, run 'shoal stack rollback {stack}'"
+            ));
+        }
+
+        match undo {
+            Outcome::Succeeded => None,
+            Outcome::Failed(_) if undo.is_failure_of_routes() => Some(format!(
+                "the site fails on its previous version too; see 'shoal stack logs {stack}', and deploy a repair"
+            )),
+            Outcome::Failed(_) | Outcome::Overtaken(_) => Some(format!(
+                "its undo has not succeeded; run 'shoal stack rollback {stack}'"
+            )),
+        }
+    }
+}
+
 impl Report {
     /// Returns what was known when the release failed, if it has.
     pub fn diagnosis(&self) -> Option<&Diagnosis> {
@@ -196,22 +226,22 @@ impl Report {
         })
     }
 
-    /// Summarises the report of a release that waits for this, if it has not ended.
-    pub fn progress(&self, wait: String) -> ReleaseProgress {
+    /// Summarises the report of a release of `stack` that waits for this, if it has not ended.
+    pub fn progress(&self, stack: &str, wait: String) -> ReleaseProgress {
         let causes = self.diagnosis().map_or(&[][..], |failed| &failed.causes);
         let mut cause = causes.first().map(Cause::summary).unwrap_or_default();
 
         let ending = self.conclusion.as_ref();
+        let aftermath = ending.and_then(|end| end.aftermath(stack));
         let state = match ending.map(|end| (&end.outcome, end.undo.as_ref())) {
             None if causes.is_empty() => ReleaseState::Running,
             None => ReleaseState::Undoing,
             Some((Outcome::Succeeded, _)) => ReleaseState::Succeeded,
-            Some((Outcome::Failed(_), Some(Outcome::Succeeded))) => ReleaseState::Undone,
-            Some((Outcome::Failed(_), Some(_))) => {
-                cause += "; its undo has not succeeded";
+            Some((Outcome::Failed(_), Some(_))) if aftermath.is_none() => ReleaseState::Undone,
+            Some((Outcome::Failed(_), _)) => {
+                cause.extend(aftermath.map(|aftermath| format!("; {aftermath}")));
                 ReleaseState::Failed
             }
-            Some((Outcome::Failed(_), None)) => ReleaseState::Failed,
 
             Some((Outcome::Overtaken(name), _)) => {
                 cause = format!("another command has changed or removed {name}");
@@ -225,7 +255,8 @@ impl Report {
             steps: self.steps,
             wait,
             cause,
-            has_failed_route: has_failed_route(causes),
+            has_failed_route: has_failed_route(causes)
+                || state == ReleaseState::Running && self.has_failing_route,
         }
     }
 }

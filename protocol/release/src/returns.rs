@@ -28,7 +28,7 @@ pub(crate) fn plan(
             (None, None) => {}
         }
     }
-    order_by_data(&mut steps);
+    order_by_data(&mut steps, services);
 
     let services = services.iter();
     let deployed = Deployed {
@@ -81,12 +81,14 @@ fn is_same_spec(one: &ServiceSpec, other: &ServiceSpec) -> bool {
 
 /// Lets stateless services wait for the stateful ones, which may get an earlier password back. Nothing records which
 /// services depended on which.
-fn order_by_data(steps: &mut [Step]) {
-    steps.sort_by_key(|step| step.spec.suits_default_guard());
+fn order_by_data(steps: &mut [Step], services: &[ServiceState]) {
+    let specs = services.iter().map(|service| &service.spec);
+    let is_stateless = |step: &Step| !step.spec.has_own_data(specs.clone());
+    steps.sort_by_cached_key(is_stateless);
 
     let mut stateful = Vec::new();
     for step in steps.iter_mut().filter(|step| step.change.has_new_spec()) {
-        if step.spec.suits_default_guard() {
+        if is_stateless(step) {
             step.dependencies.clone_from(&stateful);
         } else if step.spec.checks_readiness() {
             stateful.push(Dependency {

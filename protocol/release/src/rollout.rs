@@ -26,6 +26,7 @@ use crate::written::Written;
 mod judging;
 mod phases;
 mod predecessor;
+mod transition;
 
 pub use predecessor::Predecessor;
 
@@ -57,7 +58,9 @@ pub struct Rollout {
     /// The operation whose response is outstanding, with the monitor of the service that it writes.
     request: Option<(Operation, Option<Monitor>)>,
     routes: Routes,
-    /// The time since which the rollout has been confirming.
+    /// The time since which all services have been converged.
+    converged_since: Option<Time>,
+    /// The time since which the checks of routes can only have reached the new version.
     confirming_since: Option<Time>,
     /// The last action, once the rollout is over.
     end: Option<Action>,
@@ -80,6 +83,9 @@ pub(crate) struct Checkpoint {
     removed_objects: usize,
     /// The services that somebody else has changed or removed. From then on, only an undo writes.
     overtaken: BTreeSet<String>,
+    /// The services that were left alone until they crashed.
+    #[serde(default)]
+    disturbed: BTreeSet<String>,
     /// The failures so far, the first one first.
     causes: Vec<Cause>,
 }
@@ -123,6 +129,7 @@ impl Rollout {
             conditions: BTreeMap::new(),
             request: None,
             routes: Routes::default(),
+            converged_since: None,
             confirming_since: None,
             end: None,
         }
@@ -166,6 +173,11 @@ impl Rollout {
             self.end = Some(action.clone());
         }
         action
+    }
+
+    /// Returns true if a route that worked before fails now, so that the old tasks have to stay in reserve.
+    pub(crate) fn has_failing_route(&self) -> bool {
+        self.routes.is_one_failing(&self.plan.routes)
     }
 
     pub(crate) fn checkpoint(&self) -> &Checkpoint {

@@ -1,25 +1,23 @@
 //! Judges the routes of a stack by their checks, from the first change of a release to its end.
 //!
-//! A good release may break a route for a while: a database restarts, or the old version lacks the new password. So
-//! failures only count while every service that the site may need runs the version that it is meant to.
+//! A good release may break a route for a while: a database restarts, or the old version lacks the new password. The
+//! rollout knows when that can be, and passes it in as a [`Scrutiny`].
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use shoal_protocol::Time;
-use shoal_protocol::docker_api::ServiceState;
 use shoal_protocol::http::{CheckRequest, CheckResult, labels};
-use shoal_protocol::spec::{STOP_GRACE_NANOS_DEFAULT, ServiceSpec};
+use shoal_protocol::spec::ServiceSpec;
 
 use crate::deadline::GRACE_FOR_NODE;
 use crate::failure::Cause;
-use crate::intent::Intent;
-use crate::plan::RouteRules;
-use crate::slots::{Services, Slots, is_running};
+use crate::plan::{Plan, RouteRules};
+use crate::slots::Services;
 
 /// Time for which a route may fail, as an application may listen before it can respond.
 const WARM_UP: Duration = Duration::from_secs(10);
-/// The same for a route that fails as a server does that is still starting, or whose checks have no result.
+/// The same while something behind the route may still be starting, or while its checks have no result.
 const SLOW_START: Duration = Duration::from_secs(90);
 
 /// A route that a service declares.
@@ -114,30 +112,39 @@ impl RouteRules {
         }
     }
 
+    /// Returns true if the failure of a route undoes the release.
     fn requires(&self, route: &Route) -> bool {
         !self.exempt.contains(&route.service)
             && (self.worked.contains(&route.name()) || self.sites.contains(&route.service))
     }
+
+    fn judges(&self, route: &Route) -> bool {
+        self.requires(route) || self.are_all_judged && !self.exempt.contains(&route.service)
+    }
 }
 
-/// Returns true if a site may fail while this service is being replaced. It is not so for a worker. A service that
-/// listens counts as one if it is stateless, no site declares that it needs it, and it gets extra time to finish its jobs.
-pub(crate) fn may_be_needed(service: &ServiceState) -> bool {
-    let spec = &service.spec;
-    let finishes_jobs =
-        spec.task_template.container_spec.stop_grace_period > Some(STOP_GRACE_NANOS_DEFAULT);
-    let is_declared = spec.is_guarded() || labels::of_routes(&spec.labels).next().is_some();
-
-    let is_worker = service.is_worker || finishes_jobs && !is_declared && !service.has_data;
-    !is_worker && !spec.mode.is_job()
+/// What a failed check shows about a release.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Scrutiny {
+    /// Nothing: the stack is between two versions.
+    Suspended,
+    /// An error counts. No response may come from a server that listens before it has loaded.
+    Lenient,
+    /// Every failure counts, as all new servers have passed a health check.
+    Strict,
 }
 
-/// Returns true if the new tasks of a site run, but none has passed its guard. While the old ones fail, checks go to the new
-/// ones, so a failure then shows that neither version works.
-pub(crate) fn has_only_gated_canaries(service: &ServiceState) -> bool {
-    let slots = Slots::of(service, Intent::Update);
-    let has_routes = labels::of_routes(&service.spec.labels).next().is_some();
-    has_routes && slots.count(is_running) > 0 && slots.count(|task| task.is_serving) == 0
+/// What the routes say about a release whose services have reached some state.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Confirmation {
+    /// Each has passed a check since.
+    Passed,
+    /// The route with this name has not yet.
+    Pending(String),
+    /// A route that undoes the release has not passed in time.
+    Failed(Cause),
+    /// The routes that undo the release have passed. Another one fails, as it did before.
+    StillBroken(Cause),
 }
 
 /// The checks so far. All times are on the release's own clock.
@@ -145,7 +152,9 @@ pub(crate) fn has_only_gated_canaries(service: &ServiceState) -> bool {
 pub(crate) struct Routes {
     /// The last check of each route.
     last: BTreeMap<String, Check>,
-    /// The time since which each route that has to work has not passed.
+    /// The last time at which failures did not count.
+    suspended_at: Option<Time>,
+    /// The time since which each route has not passed.
     failing_since: BTreeMap<String, Time>,
 }
 
@@ -158,86 +167,140 @@ impl Routes {
         self.last.insert(name.to_owned(), check);
     }
 
-    /// Returns why a route fails the release, if one does. While the stack `is_in_transition`, none does.
+    /// Returns why a route undoes the release, if one does.
     pub(crate) fn judge(
         &mut self,
-        rules: &RouteRules,
+        plan: &Plan,
         services: &Services<'_>,
-        is_in_transition: bool,
+        scrutiny: Scrutiny,
         now: Time,
     ) -> Option<Cause> {
-        if is_in_transition {
+        let suspended_at = *self.suspended_at.get_or_insert(now);
+        if scrutiny == Scrutiny::Suspended {
+            self.suspended_at = Some(now);
             self.failing_since.clear();
             return None;
         }
 
-        for route in declared(services).filter(|route| rules.requires(route)) {
+        for route in declared(services) {
             let name = route.name();
-            let last = self.last.get(&name);
-            if last.is_some_and(|check| check.outcome == CheckOutcome::Passed) {
+            if self.has_passed(&name) {
                 continue;
             }
 
-            let since = *self.failing_since.entry(name).or_insert(now);
-            let is_overdue = match last {
-                Some(check) if check.outcome == CheckOutcome::Failed => {
-                    check.began >= since + WARM_UP
-                }
-                Some(_) | None => false,
-            };
-            if is_overdue || now >= since + SLOW_START {
-                return Some(cause(rules, &route));
+            let began = self.last.get(&name).map_or(now, |check| check.began);
+            self.failing_since
+                .entry(name)
+                .or_insert(began.max(suspended_at));
+            if plan.routes.requires(&route) && self.is_overdue(plan, &route, scrutiny, now) {
+                return Some(cause(&plan.routes, &route));
             }
         }
         None
     }
 
-    /// Returns the name of a route that the release still waits for, once all services have converged at `settled`. Fails if a
-    /// route has not passed in time, whatever the reason.
-    pub(crate) fn pending(
+    /// Returns whether the routes that undo the release have passed a check that began at or after `since`.
+    pub(crate) fn confirm_required(
         &self,
-        rules: &RouteRules,
+        plan: &Plan,
         services: &Services<'_>,
-        settled: Time,
+        since: Time,
         now: Time,
-    ) -> Result<Option<String>, Cause> {
-        for route in declared(services) {
-            let check = self
-                .last
-                .get(&route.name())
-                .filter(|check| check.began >= settled);
-            let is_required = rules.requires(&route);
-
-            let is_pending = match check.map(|check| check.outcome) {
-                Some(CheckOutcome::Passed) => false,
-                _ if is_required && now >= settled + GRACE_FOR_NODE => {
-                    return Err(cause(rules, &route));
-                }
-                _ if is_required => true,
-                Some(CheckOutcome::NoResult) => false,
-                Some(CheckOutcome::Failed | CheckOutcome::Unavailable) => {
-                    rules.warms_up && now < settled + WARM_UP
-                }
-                None => now < settled + WARM_UP,
-            };
-            if is_pending {
-                return Ok(Some(route.name()));
-            }
+    ) -> Confirmation {
+        let mut required = declared(services).filter(|route| plan.routes.requires(route));
+        match required.find(|route| self.outcome_since(route, since) != Some(CheckOutcome::Passed))
+        {
+            None => Confirmation::Passed,
+            Some(route) if now < since + GRACE_FOR_NODE => Confirmation::Pending(route.name()),
+            Some(route) => Confirmation::Failed(cause(&plan.routes, &route)),
         }
-        Ok(None)
     }
 
-    /// Returns true if the stack has routes that have to work, and all of them passed their last check.
+    /// The same for all routes.
+    pub(crate) fn confirm(
+        &self,
+        plan: &Plan,
+        services: &Services<'_>,
+        since: Time,
+        now: Time,
+    ) -> Confirmation {
+        let required = self.confirm_required(plan, services, since, now);
+        if required != Confirmation::Passed {
+            return required;
+        }
+
+        let rules = &plan.routes;
+        let is_late = now >= since + GRACE_FOR_NODE;
+        for route in declared(services) {
+            let has_time = match self.outcome_since(&route, since) {
+                Some(CheckOutcome::Passed) => continue,
+                // The result is only shown.
+                None if !rules.judges(&route) && now < since + WARM_UP => true,
+                Some(_) | None if !rules.judges(&route) => continue,
+                Some(CheckOutcome::NoResult) | None => !is_late,
+                Some(CheckOutcome::Failed | CheckOutcome::Unavailable) => {
+                    rules.warms_up
+                        && !is_late
+                        && !self.is_overdue(plan, &route, Scrutiny::Lenient, now)
+                }
+            };
+            return if has_time {
+                Confirmation::Pending(route.name())
+            } else {
+                Confirmation::StillBroken(cause(rules, &route))
+            };
+        }
+        Confirmation::Passed
+    }
+
+    /// Returns true if the stack has routes that undo the release, and all of them passed their last check.
     pub(crate) fn are_working(&self, rules: &RouteRules, services: &Services<'_>) -> bool {
         let mut required = declared(services)
             .filter(|route| rules.requires(route))
             .peekable();
-        required.peek().is_some()
-            && required.all(|route| {
-                self.last
-                    .get(&route.name())
-                    .is_some_and(|check| check.outcome == CheckOutcome::Passed)
-            })
+        required.peek().is_some() && required.all(|route| self.has_passed(&route.name()))
+    }
+
+    /// Returns true if a route that worked before the release has failed a check that counts.
+    pub(crate) fn is_one_failing(&self, rules: &RouteRules) -> bool {
+        let mut failing = self.failing_since.keys();
+        failing.any(|name| rules.worked.contains(name) && self.last.contains_key(name))
+    }
+
+    fn outcome_since(&self, route: &Route, since: Time) -> Option<CheckOutcome> {
+        let check = self.last.get(&route.name())?;
+        (check.began >= since).then_some(check.outcome)
+    }
+
+    fn has_passed(&self, name: &str) -> bool {
+        let last = self.last.get(name);
+        last.is_some_and(|check| check.outcome == CheckOutcome::Passed)
+    }
+
+    /// Returns true if a route has been failing for longer than it may.
+    fn is_overdue(&self, plan: &Plan, route: &Route, scrutiny: Scrutiny, now: Time) -> bool {
+        let name = route.name();
+        let Some(&since) = self.failing_since.get(&name) else {
+            return false;
+        };
+
+        // One check alone does not show that a failure lasts.
+        let repeated = self.last.get(&name).filter(|check| check.began > since);
+        let is_conclusive = match repeated.map(|check| check.outcome) {
+            Some(CheckOutcome::Failed) => true,
+            Some(CheckOutcome::Unavailable) => scrutiny == Scrutiny::Strict,
+            Some(CheckOutcome::Passed | CheckOutcome::NoResult) | None => false,
+        };
+        // A new database may take a minute to set itself up, and a site that has never worked has no visitors to protect.
+        let awaits_setup =
+            !plan.routes.worked.contains(&name) && plan.creates_other_than(&route.service);
+
+        let limit = if is_conclusive && !awaits_setup {
+            WARM_UP
+        } else {
+            SLOW_START
+        };
+        now >= since + limit
     }
 }
 

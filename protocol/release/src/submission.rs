@@ -55,8 +55,8 @@ pub enum TooLarge {
 }
 
 impl Submission {
-    /// Returns the change that begins this release. `stored` has the specs as they are written, and the sealed logins.
-    pub fn into_change(self, stored: &StoredPlan) -> Result<StackChange, TooLarge> {
+    /// Returns the change that begins this release of `stack`. `stored` has the specs as they are written, and the sealed logins.
+    pub fn into_change(self, stack: &str, stored: &StoredPlan) -> Result<StackChange, TooLarge> {
         let services = stored.plan.steps.len();
         if services > SERVICES_MAX {
             return Err(TooLarge::Services(services));
@@ -75,7 +75,7 @@ impl Submission {
             request: self.request,
             progress: release
                 .report()
-                .progress("waiting for the cluster to begin".to_owned()),
+                .progress(stack, "waiting for the cluster to begin".to_owned()),
             snapshot: release.snapshot(),
             plan,
             rollback,

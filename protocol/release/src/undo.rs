@@ -20,14 +20,12 @@ pub struct Undo {
     pub returning: Vec<(String, Option<ServiceSpec>)>,
     /// The services that the release has changed, and that stay so.
     pub staying: Vec<(String, Stay)>,
-    /// The passwords that a staying service has replaced, and that a returning one used.
+    /// The secrets and variables that a staying service has replaced, and that a returning one used.
     pub replaced: Vec<ReplacedSecret>,
     /// The previous specs that use a kept password, with its new value. A later undo or rollback has to return to these.
     pub rebased: BTreeMap<String, ServiceSpec>,
     /// The members of the undo's own plan. If the new passwords do not work, it is undone by returning to the old ones.
     fallback: Vec<Member>,
-    /// The routes that decide between the two passwords.
-    routes: RouteRules,
 }
 
 /// Why a service keeps its new version.
@@ -72,28 +70,22 @@ impl OnFailure {
     }
 }
 
-/// A password that a staying service has replaced.
+/// A secret or a variable that a staying service has replaced.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplacedSecret {
     /// The name of the new secret, or of the variable.
     pub name: String,
     /// The name of the service that stays.
     pub service: String,
-    /// True if the returning services get the new password. They do not while the site works with the old one.
+    /// True if the returning services get the new secret. They do not while the site works with the old one. A variable
+    /// always returns, as nothing tells a password from a setting.
     pub is_kept: bool,
 }
 
-/// The old and the new value of such a password.
-enum Password<'a> {
-    Secret {
-        old: &'a str,
-        new: &'a SecretReference,
-    },
-    Variable {
-        name: &'a str,
-        old: &'a str,
-        new: &'a str,
-    },
+/// A secret that has another version at the same path.
+struct Password<'a> {
+    old: &'a str,
+    new: &'a SecretReference,
 }
 
 /// Returns true if any service would return if the release failed now.
@@ -119,6 +111,7 @@ fn reason_to_stay(member: &Member, services: &Services<'_>) -> Option<Stay> {
 pub(crate) fn plan(plan: &Plan, services: &Services<'_>, is_site_working: bool) -> Undo {
     let mut undo = Undo::default();
     let mut passwords = Vec::new();
+    let mut mismatches = Vec::new();
     for member in &plan.members {
         let service = services.get(member.name.as_str()).copied();
         let Some(stay) = reason_to_stay(member, services) else {
@@ -140,6 +133,12 @@ pub(crate) fn plan(plan: &Plan, services: &Services<'_>, is_site_working: bool) 
                     .into_iter()
                     .map(|password| (&member.name, password)),
             );
+            mismatches.extend(mismatched_variables(
+                previous,
+                &service.spec,
+                plan,
+                services,
+            ));
         }
     }
 
@@ -154,8 +153,8 @@ pub(crate) fn plan(plan: &Plan, services: &Services<'_>, is_site_working: bool) 
             on_failure: OnFailure::Return,
         });
         undo.fallback = members.collect();
-        undo.routes.worked = plan.routes.worked.clone();
     }
+    undo.replaced.extend(mismatches);
     undo
 }
 
@@ -197,8 +196,7 @@ fn has_changed(member: &Member, plan: &Plan, service: Option<&ServiceState>) -> 
     is_written || previous.as_shown() != service.spec
 }
 
-/// Returns the secrets that have another version at the same path, and the variables that are named like a password and
-/// have another value.
+/// Returns the secrets that have another version at the same path.
 fn replaced_passwords<'a>(
     previous: &'a ServiceSpec,
     current: &'a ServiceSpec,
@@ -215,25 +213,56 @@ fn replaced_passwords<'a>(
         if let Some(new) =
             secrets.find(|new| new.file == old.file && new.secret_name != old.secret_name)
         {
-            passwords.push(Password::Secret {
+            passwords.push(Password {
                 old: &old.secret_name,
                 new,
             });
         }
     }
-
-    for (name, old) in before.env.iter().filter_map(|entry| entry.split_once('=')) {
-        let is_password = name.to_ascii_uppercase().contains("PASS") && !old.is_empty();
-        if is_password && let Some(new) = variable(current, name).filter(|new| *new != old) {
-            passwords.push(Password::Variable { name, old, new });
-        }
-    }
     passwords
 }
 
-fn variable<'a>(spec: &'a ServiceSpec, name: &str) -> Option<&'a str> {
-    let mut entries = spec.task_template.container_spec.env.iter();
-    entries.find_map(|entry| entry.strip_prefix(name)?.strip_prefix('='))
+/// Returns the variables of a staying service that have a new value, which a returning service has got too and now loses.
+fn mismatched_variables(
+    previous: &ServiceSpec,
+    current: &ServiceSpec,
+    plan: &Plan,
+    services: &Services<'_>,
+) -> Vec<ReplacedSecret> {
+    let members = plan.members.iter();
+    let returning = members.filter(|member| reason_to_stay(member, services).is_none());
+    let lost = Vec::from_iter(
+        returning
+            .filter_map(|member| Some((member.previous.as_ref()?, &plan.step(&member.name)?.spec)))
+            .flat_map(|(before, after)| changed_variables(before, after)),
+    );
+
+    let mismatched = changed_variables(previous, current).filter(|(_, old, new)| {
+        let mut lost = lost.iter();
+        lost.any(|(_, before, after)| is_replacement(before, after, old, new))
+    });
+    let mismatches = mismatched.map(|(name, ..)| ReplacedSecret {
+        name: name.to_owned(),
+        service: current.name.clone(),
+        is_kept: false,
+    });
+    mismatches.collect()
+}
+
+/// Returns the name, the old value and the new value of each variable that both specs set differently.
+fn changed_variables<'a>(
+    before: &'a ServiceSpec,
+    after: &'a ServiceSpec,
+) -> impl Iterator<Item = (&'a str, &'a str, &'a str)> {
+    let variables = |spec: &'a ServiceSpec| {
+        let entries = spec.task_template.container_spec.env.iter();
+        entries.filter_map(|entry| entry.split_once('='))
+    };
+    let after = BTreeMap::from_iter(variables(after));
+    variables(before).filter_map(move |(name, old)| {
+        let new = *after.get(name)?;
+        (new != old && !old.is_empty()).then_some((name, old, new))
+    })
 }
 
 impl Undo {
@@ -245,8 +274,9 @@ impl Undo {
             pruned,
             members: self.fallback.clone(),
             routes: RouteRules {
-                statuses: failed.routes.statuses.clone(),
-                ..self.routes.clone()
+                sites: BTreeSet::new(),
+                warms_up: false,
+                ..failed.routes.clone()
             },
             sent_files: failed.sent_files.clone(),
 
@@ -270,11 +300,7 @@ impl Undo {
         let mut changed = Vec::new();
         let mut is_old_in_use = false;
         for (position, (name, spec)) in self.returning.iter().enumerate() {
-            let planned = plan.step(name).map(|step| &step.spec);
-            let Some(spec) = spec
-                .as_ref()
-                .and_then(|spec| password.replace_in(spec, planned))
-            else {
+            let Some(spec) = spec.as_ref().and_then(|spec| password.replace_in(spec)) else {
                 continue;
             };
             changed.push((position, spec));
@@ -282,8 +308,8 @@ impl Undo {
             let serving = services
                 .get(name.as_str())
                 .filter(|service| service.spec.is_guarded());
-            is_old_in_use |= serving
-                .is_some_and(|service| password.replace_in(&service.spec, planned).is_some());
+            is_old_in_use |=
+                serving.is_some_and(|service| password.replace_in(&service.spec).is_some());
         }
         if changed.is_empty() {
             return;
@@ -292,7 +318,7 @@ impl Undo {
         // Editing a file does not change the password in a database that exists.
         let is_kept = !(is_site_working && is_old_in_use);
         self.replaced.push(ReplacedSecret {
-            name: password.name().to_owned(),
+            name: password.new.secret_name.clone(),
             service: holder.to_owned(),
             is_kept,
         });
@@ -305,8 +331,7 @@ impl Undo {
         }
         for member in &plan.members {
             let previous = self.rebased.get(&member.name).or(member.previous.as_ref());
-            let planned = plan.step(&member.name).map(|step| &step.spec);
-            if let Some(spec) = previous.and_then(|spec| password.replace_in(spec, planned)) {
+            if let Some(spec) = previous.and_then(|spec| password.replace_in(spec)) {
                 self.rebased.insert(member.name.clone(), spec);
             }
         }
@@ -314,41 +339,13 @@ impl Undo {
 }
 
 impl Password<'_> {
-    fn name(&self) -> &str {
-        match self {
-            Self::Secret { new, .. } => &new.secret_name,
-            Self::Variable { name, .. } => name,
-        }
-    }
-
-    /// Returns a spec with the new password; `None` if it does not have the old one. A variable, such as a URL, has it
-    /// only if the `planned` spec differs in just that.
-    fn replace_in(&self, spec: &ServiceSpec, planned: Option<&ServiceSpec>) -> Option<ServiceSpec> {
+    /// Returns a spec with the new secret; `None` if it does not have the old one.
+    fn replace_in(&self, spec: &ServiceSpec) -> Option<ServiceSpec> {
         let mut replaced = spec.clone();
-        let container = &mut replaced.task_template.container_spec;
-        match self {
-            Self::Secret { old, new } => {
-                for secret in container
-                    .secrets
-                    .iter_mut()
-                    .filter(|secret| secret.secret_name == *old)
-                {
-                    secret.secret_name.clone_from(&new.secret_name);
-                    secret.secret_id.clone_from(&new.secret_id);
-                }
-            }
-            Self::Variable { old, new, .. } => {
-                for entry in &mut container.env {
-                    let Some((name, value)) = entry.split_once('=') else {
-                        continue;
-                    };
-                    if let Some(next) = planned.and_then(|planned| variable(planned, name))
-                        && is_replacement(value, next, old, new)
-                    {
-                        *entry = format!("{name}={next}");
-                    }
-                }
-            }
+        let secrets = replaced.task_template.container_spec.secrets.iter_mut();
+        for secret in secrets.filter(|secret| secret.secret_name == self.old) {
+            secret.secret_name.clone_from(&self.new.secret_name);
+            secret.secret_id.clone_from(&self.new.secret_id);
         }
         (replaced != *spec).then_some(replaced)
     }

@@ -40,7 +40,7 @@ pub struct ServiceState {
     pub message: String,
     /// True while the cluster guards its update, and so limits the time that new tasks take to start.
     pub is_guarded: bool,
-    /// True if it has a writable mount, or keeps a volume of its image.
+    /// True if it has a writable mount that its replicas do not share, or keeps a volume of its image.
     pub has_data: bool,
     /// True if it has no route, and its tasks are known to listen on no port.
     pub is_worker: bool,

@@ -3,8 +3,11 @@
 
 use std::time::Duration;
 
+use super::data::Sharing;
 use super::data_class::{Event, Outcome};
-use super::{FailureAction, ServiceSpec, SpecError};
+use super::mount::MountKind;
+use super::volume_sharing::{SHARED, label_value};
+use super::{FailureAction, Mount, ServiceSpec, SpecError};
 use crate::labels::table;
 
 /// Label whose value is [`AUTO`], [`GUARDED`] or [`SWARM`], the default.
@@ -37,7 +40,7 @@ pub const SWARM: &str = "swarm";
 const START_TIMEOUT_MIN: Duration = Duration::from_secs(90);
 
 /// Default of [`Guard::watch`].
-const WATCH_DEFAULT: Duration = Duration::from_secs(30);
+pub const WATCH_DEFAULT: Duration = Duration::from_secs(30);
 
 /// The settings of a guarded update.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -84,7 +87,35 @@ impl ServiceSpec {
 
     /// Returns true if a client guards the updates of such a service by default, provided that a site needs it.
     pub fn suits_default_guard(&self) -> bool {
-        self.declared_class().on(Event::Update) == Outcome::Overlap
+        self.declared_class().on(Event::Update) == Outcome::Overlap || self.replicas_share_data()
+    }
+
+    /// Returns true if several replicas write to the same files, and to no others. Two versions use those files during
+    /// every update, so neither can convert them.
+    fn replicas_share_data(&self) -> bool {
+        let is_labelled = label_value(&self.labels) == Some(SHARED);
+        // Without the label, a local volume or a path of the host is a separate one on each node.
+        let is_common = |mount: &Mount| {
+            is_labelled || mount.kind == MountKind::Volume && !mount.is_local_volume()
+        };
+
+        let mut mounts = self.task_template.container_spec.mounts.iter();
+        self.sharing() == Sharing::CommonStorage
+            && mounts.all(|mount| {
+                mount
+                    .data()
+                    .is_none_or(|data| !data.storage.is_template() && is_common(mount))
+            })
+    }
+
+    /// Returns true if the service writes to storage that it may convert. A worker that only mounts what the replicas of
+    /// one of the `others` share does not.
+    pub fn has_own_data<'a>(&self, others: impl Iterator<Item = &'a Self> + Clone) -> bool {
+        let is_shared = |mount| {
+            let mut others = others.clone();
+            others.any(|other| other.replicas_share_data() && other.writes_to(&mount))
+        };
+        !self.suits_default_guard() && !self.data_mounts().all(is_shared)
     }
 
     /// Returns true if the guard is a client's default, which lapses if the image turns out to keep data.

@@ -102,7 +102,8 @@ fn default_label(service: &StackService, sites: &Sites) -> &'static str {
 }
 
 fn note_on_data(spec: &ServiceSpec) -> Option<String> {
-    let mount = spec.data_mounts().next().filter(|_| has_routes(spec))?;
+    let is_unguarded_site = has_routes(spec) && !spec.suits_default_guard();
+    let mount = spec.data_mounts().next().filter(|_| is_unguarded_site)?;
     Some(format!(
         "{} writes to {}, so its updates are not guarded; mount that with ':ro', or add '{UPDATE}: {GUARDED}' to its \
          deploy.labels",

@@ -11,11 +11,19 @@ use crate::history;
 use crate::versions;
 
 /// Decides what a failure does to a service whose defaults are filled in. `has_opted_in` is true if its file asks for a
-/// guard.
-pub(crate) fn on_failure(service: &StackService, has_opted_in: bool) -> OnFailure {
+/// guard. `listed` are all services of that file.
+pub(crate) fn on_failure(
+    service: &StackService,
+    has_opted_in: bool,
+    listed: &[ServiceSpec],
+) -> OnFailure {
     let spec = &service.spec;
     if !service.explicit.failure_action && !has_opted_in {
-        return OnFailure::by_default(spec);
+        let only_shares_data = !spec.suits_default_guard() && !spec.has_own_data(listed.iter());
+        return match OnFailure::by_default(spec) {
+            OnFailure::Stateful if only_shares_data => OnFailure::Return,
+            default => default,
+        };
     }
     match spec.update_policy().failure_action {
         FailureAction::Rollback => OnFailure::Return,
@@ -161,6 +169,36 @@ services:
             ["s_api", "s_app", "s_uploads", "s_worker"]
         );
         assert_eq!(Vec::from_iter(release.sites), ["s_proxy"]);
+    }
+
+    #[test]
+    fn replicas_that_share_their_uploads_return_with_their_worker() {
+        let file = |image, replicas| {
+            format!(
+                "volumes: {{uploads: {{}}, cache: {{}}}}
+services:
+  web: {{image: {image}, volumes: ['uploads:/data'], deploy: {{replicas: {replicas}, labels: {{shoal.http.80: a.test}}}}}}
+  worker: {{image: {image}, volumes: ['uploads:/data']}}
+  indexer: {{image: {image}, volumes: ['uploads:/data', 'cache:/cache']}}"
+            )
+        };
+
+        for (replicas, want) in [(2, &["s_web", "s_worker"][..]), (1, &[])] {
+            let mut fixture = Fixture::new();
+            fixture.release(&file("a", replicas), "");
+            assert_eq!(
+                fixture.cluster.spec("s_web").unwrap().is_guarded(),
+                replicas > 1
+            );
+
+            let release = fixture.plan(&file("b", replicas)).unwrap();
+            let members = release.members.iter().map(|member| &member.name);
+            let mut returning = Vec::from_iter(
+                members.filter(|name| super::returns(&release.members, name, &fixture.cluster)),
+            );
+            returning.sort();
+            assert_eq!(returning, want);
+        }
     }
 
     #[test]

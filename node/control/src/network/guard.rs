@@ -9,6 +9,7 @@ use shoal_protocol::spec::data_class::Observed;
 use shoal_protocol::spec::guard::Guard;
 use shoal_protocol::spec::image_volumes::Owner;
 use shoal_protocol::spec::{ServiceSpec, UpdateOrder};
+use shoal_protocol::stack::ReleaseState;
 use shoal_protocol::value::{TaskReport, UpdateState, Verdict};
 use shoal_protocol::{ServiceId, TaskId};
 
@@ -139,6 +140,15 @@ pub(crate) fn is_guarding(service: ServiceId, store: &Store) -> bool {
         && !object.rolled_back
         && !object.skips_checks
         && Traits::stored(service, spec, store).guard(spec).is_some()
+}
+
+/// Returns whether the running release of a service's stack sees a route fail that worked before.
+pub(crate) fn has_failing_route(service: ServiceId, store: &Store) -> bool {
+    let stack = store.service_spec(service).and_then(ServiceSpec::stack);
+    let release = stack.and_then(|name| store.stack(name)?.running());
+    release.is_some_and(|entry| {
+        entry.progress.state == ReleaseState::Running && entry.progress.has_failed_route
+    })
 }
 
 /// Returns the template that a guarded service returns to, while it is rolled back from a version that never completed

@@ -244,6 +244,8 @@ pub struct Input<'a> {
     pub implies_restarts: bool,
     /// The verdicts of ingress nodes; `None` unless new tasks are being judged by their responses.
     pub verdicts: Option<&'a Verdicts>,
+    /// True while a route of the service's stack fails the checks of its running release.
+    pub has_failing_route: bool,
     /// The other services that mount volumes of this one.
     pub sharers: &'a VolumeSharers,
     /// Current time on both clocks.

@@ -8,12 +8,12 @@ use shoal_protocol::Time;
 use super::Rollout;
 use crate::action::{Action, Observed, Outcome};
 use crate::failure::Cause;
-use crate::intent::Intent;
+use crate::monitor::{Monitor, has_crashed};
 use crate::plan::{OnFailure, Purpose, Step};
 use crate::routes::Check;
-use crate::slots::{Services, Slots, is_done, is_running};
-use crate::status::serves;
-use crate::{routes, undo, write};
+use crate::slots::Services;
+use crate::written::Written;
+use crate::{undo, write};
 
 impl Rollout {
     /// Returns the end of the rollout, if this observation ends it.
@@ -44,14 +44,13 @@ impl Rollout {
             return Some(Action::Finish(outcome));
         }
 
+        self.note_disturbed(services);
         if self.judge_services(services, now) {
             return Some(self.fail(None, services));
         }
 
-        let is_in_transition = self.is_in_transition(services);
-        let cause = self
-            .routes
-            .judge(&self.plan.routes, services, is_in_transition, now)?;
+        let scrutiny = self.scrutiny(services);
+        let cause = self.routes.judge(&self.plan, services, scrutiny, now)?;
         Some(self.fail(Some(cause), services))
     }
 
@@ -63,7 +62,10 @@ impl Rollout {
 
     /// Returns true if a step changes nothing about a service that worked, so that it is not waited for.
     pub(super) fn is_left_alone(&self, step: &Step) -> bool {
-        !self.plan.is_changed(step) && self.was_steady(&step.spec.name)
+        let name = &step.spec.name;
+        !self.plan.is_changed(step)
+            && self.was_steady(name)
+            && !self.stored.disturbed.contains(name)
     }
 
     pub(super) fn is_judged(&self, step: &Step) -> bool {
@@ -72,7 +74,7 @@ impl Rollout {
             && !self.stored.overtaken.contains(&step.spec.name)
     }
 
-    fn was_steady(&self, name: &str) -> bool {
+    pub(super) fn was_steady(&self, name: &str) -> bool {
         self.stored
             .start
             .as_ref()
@@ -103,6 +105,32 @@ impl Rollout {
         }
     }
 
+    /// Begins to judge the unchanged services that have crashed since a deployment changed another one. The change may have
+    /// broken them, as a new password of their database does.
+    fn note_disturbed(&mut self, services: &Services<'_>) {
+        let passed = &self.plan.steps[..self.stored.steps];
+        let has_changed = passed.iter().any(|step| self.plan.is_changed(step));
+        if self.plan.purpose != Purpose::Deployment || self.plan.skips_checks || !has_changed {
+            return;
+        }
+
+        for step in passed {
+            let name = &step.spec.name;
+            let keeps_running = !step.is_migration && !step.spec.mode.is_job();
+            let service = services.get(name.as_str());
+            if keeps_running
+                && self.is_left_alone(step)
+                && service.is_some_and(|service| has_crashed(service))
+            {
+                tracing::info!(service = name, "an unchanged service has crashed");
+                self.stored.disturbed.insert(name.clone());
+                self.stored
+                    .written
+                    .insert(name.clone(), Written::new(Monitor::of_disturbed()));
+            }
+        }
+    }
+
     /// Returns true if a service has got a new version that would return if it were bad.
     fn has_to_judge(&self, services: &Services<'_>) -> bool {
         let mut written = self.stored.written.keys();
@@ -126,47 +154,9 @@ impl Rollout {
                     name: name.clone(),
                     failure,
                 });
-                is_final |= self.plan.has_member(name);
+                is_final |= self.plan.has_member(name) || self.stored.disturbed.contains(name);
             }
         }
         is_final && undo::is_possible(&self.plan, services)
-    }
-
-    /// Returns true while a service that a site may need does not run the version that it is meant to.
-    fn is_in_transition(&self, services: &Services<'_>) -> bool {
-        for step in self
-            .plan
-            .steps
-            .iter()
-            .filter(|step| self.plan.is_changed(step))
-        {
-            let name = &step.spec.name;
-            let written = self.stored.written.get(name);
-            // A rollout that was overtaken leaves the remaining services as they are.
-            if self.stored.overtaken.contains(name)
-                || !self.stored.overtaken.is_empty() && written.is_none()
-            {
-                continue;
-            }
-
-            let service = services.get(name.as_str());
-            let is_replaced = written.zip(service).is_some_and(|(written, service)| {
-                written.has_failed()
-                    || step.is_migration
-                    || serves(service)
-                    || routes::has_only_gated_canaries(service)
-            });
-            if !is_replaced && service.is_none_or(|service| routes::may_be_needed(service)) {
-                return true;
-            }
-        }
-
-        // A service that the rollout leaves alone may have lost its node.
-        services.iter().any(|(name, service)| {
-            let slots = Slots::of(service, Intent::WhilePaused);
-            let is_down =
-                slots.total > 0 && slots.count(|task| is_running(task) || is_done(task)) == 0;
-            is_down && self.was_steady(name) && routes::may_be_needed(service)
-        })
     }
 }

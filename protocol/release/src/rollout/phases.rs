@@ -9,12 +9,14 @@ use shoal_protocol::stack::Copies;
 
 use super::{Phase, Rollout};
 use crate::action::{Action, Operation, Outcome, Wait};
+use crate::deadline::GRACE_FOR_NODE;
 use crate::dependency::Condition;
 use crate::failure::Cause;
 use crate::handover::Preparation;
 use crate::monitor::{Monitor, Verdict};
 use crate::need::Need;
 use crate::plan::{Change, Purpose};
+use crate::routes::Confirmation;
 use crate::slots::Services;
 use crate::write::{Context, ServiceWrite};
 
@@ -115,16 +117,27 @@ impl Rollout {
         now: Time,
     ) -> Flow<Phase> {
         if self.unconverged().is_some() {
-            self.confirming_since = None;
+            (self.converged_since, self.confirming_since) = (None, None);
             return Continue(Phase::Converging);
+        }
+
+        let converged = *self.converged_since.get_or_insert(now);
+        if let Some(name) = self.watched_worker(services, now) {
+            return Break(Action::Wait(Wait::Watch(name.to_owned())));
+        }
+        if let Some(name) = self.draining_backend(services)
+            && now < converged + GRACE_FOR_NODE
+        {
+            return Break(Action::Wait(Wait::Drain(name.to_owned())));
         }
 
         // The routes come first: a service that was broken before must not hide that the release has broken the site.
         let since = *self.confirming_since.get_or_insert(now);
-        match self.routes.pending(&self.plan.routes, services, since, now) {
-            Ok(Some(name)) => return Break(Action::Wait(Wait::Route(name))),
-            Ok(None) => {}
-            Err(cause) => return Break(self.fail(Some(cause), services)),
+        match self.routes.confirm(&self.plan, services, since, now) {
+            Confirmation::Passed => {}
+            Confirmation::Pending(name) => return Break(Action::Wait(Wait::Route(name))),
+            Confirmation::Failed(cause) => return Break(self.fail(Some(cause), services)),
+            Confirmation::StillBroken(cause) => self.stored.causes.push(cause),
         }
         if !self.stored.causes.is_empty() {
             return Break(Action::Finish(Outcome::Failed(self.stored.causes.clone())));
@@ -170,6 +183,19 @@ impl Rollout {
             !matches!(monitor.verdict(), Verdict::Converged | Verdict::Failed(_))
         });
         open.map(|(name, _)| name)
+    }
+
+    /// Returns the name of a worker whose new version has not outlasted its watch. What returns has served before.
+    fn watched_worker(&self, services: &Services<'_>, now: Time) -> Option<&str> {
+        if self.plan.purpose != Purpose::Deployment {
+            return None;
+        }
+
+        let watched = self.monitors().find(|(name, monitor)| {
+            let service = services.get(name);
+            service.is_some_and(|service| monitor.is_watching(service, now))
+        });
+        watched.map(|(name, _)| name)
     }
 
     /// Waits until none of the `candidates` is a migration that an earlier release has left running.
@@ -235,7 +261,20 @@ impl Rollout {
 
             let awaited = self.conditions.entry(number).or_default();
             let service = step.spec.name.clone();
-            match awaited.check(need, other, written.monitor.intent(), &mut self.limits, now) {
+            let mut condition =
+                awaited.check(need, other, written.monitor.intent(), &mut self.limits, now);
+            if let (Need::Ready, Some(since)) = (need, awaited.met_since) {
+                match self
+                    .routes
+                    .confirm_required(&self.plan, services, since, now)
+                {
+                    Confirmation::Passed | Confirmation::StillBroken(_) => {}
+                    Confirmation::Pending(_) => condition = Condition::Pending,
+                    Confirmation::Failed(cause) => return Break(self.fail(Some(cause), services)),
+                }
+            }
+
+            match condition {
                 Condition::Met => {}
                 Condition::Pending => {
                     wait.get_or_insert(Wait::Dependency {

@@ -80,7 +80,8 @@ impl Catalog {
             plan,
             ..StoredPlan::default()
         };
-        let Ok(StackChange::Submit(submit)) = Submission::default().into_change(&stored) else {
+        let Ok(StackChange::Submit(submit)) = Submission::default().into_change("shop", &stored)
+        else {
             panic!("nothing is submitted");
         };
         Self {
@@ -331,10 +332,13 @@ fn two_hundred_ordinary_services_fit_into_a_plan() {
         for number in 0..count {
             world.change(service(number, 2));
         }
-        Submission::default().into_change(&StoredPlan {
-            plan: world.plan,
-            ..StoredPlan::default()
-        })
+        Submission::default().into_change(
+            "shop",
+            &StoredPlan {
+                plan: world.plan,
+                ..StoredPlan::default()
+            },
+        )
     };
     assert_matches!(submit(200), Ok(StackChange::Submit(submit)) if submit.plan.len() < PART_BYTES_MAX / 2);
     assert_eq!(submit(501), Err(TooLarge::Services(501)));

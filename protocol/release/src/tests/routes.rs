@@ -50,12 +50,27 @@ fn a_route_may_fail_briefly() {
 }
 
 #[test]
-fn a_route_that_failed_before_counts_only_if_its_site_changes() {
-    let mut world = World::new(&[server("app", "1"), site("front", "1")]);
-    world.plan.routes.worked.clear();
-    world.route = CheckOutcome::Failed;
-    world.succeeds();
+fn a_route_that_failed_before_fails_the_release_without_undoing_it() {
+    let broken = |are_all_judged| {
+        let mut world = World::new(&[server("app", "1"), site("front", "1")]);
+        world.plan.routes = RouteRules {
+            are_all_judged,
+            warms_up: true,
+            ..RouteRules::default()
+        };
+        world.route = CheckOutcome::Failed;
+        world.change(server("app", "2"));
+        world.run(2);
+        world.complete("app");
+        world
+    };
 
+    assert_matches!(broken(true).run(15), Action::Finish(Outcome::Failed(_)));
+    broken(false).succeeds();
+}
+
+#[test]
+fn a_route_with_a_new_version_has_to_work_although_it_never_did() {
     let mut world = World::new(&[site("front", "1")]);
     world.plan.routes = RouteRules {
         sites: ["front".to_owned()].into(),
@@ -91,6 +106,7 @@ fn a_slow_worker_does_not_delay_the_verdict_on_a_backend() {
 #[test]
 fn a_route_may_fail_until_all_that_it_needs_is_replaced() {
     let mut world = World::new(&[server("db", "1"), site("web", "1")]);
+    world.service("db").has_data = true;
     world.change(server("db", "2"));
     world.change(site("web", "2"));
     world.route = CheckOutcome::Failed;
@@ -136,4 +152,103 @@ fn the_loss_of_an_unchanged_database_does_not_fail_a_route_at_once() {
     world.service("db").tasks[0].blocker = None;
     world.route = CheckOutcome::Passed;
     world.succeeds();
+}
+
+fn with_health_check(mut spec: ServiceSpec) -> ServiceSpec {
+    let check = serde_json::from_value(json!({"Test": ["CMD", "true"]})).unwrap();
+    spec.task_template.container_spec.healthcheck = Some(check);
+    spec
+}
+
+/// Returns a release in which `first` serves its new version, while `app` waits for a migration.
+fn with_running_migration(has_data: bool) -> World {
+    let mut world = World::new(&[
+        server("first", "1"),
+        migration("1"),
+        server("app", "1"),
+        site("front", "1"),
+    ]);
+    world.service("first").has_data = has_data;
+    world.change(server("first", "2"));
+    world.change(migration("2"));
+    world.change(server("app", "2")).dependencies = needs("migrate", Need::Completed);
+    world.run(4);
+
+    world.complete("first");
+    world.set("migrate", TaskState::Running, None);
+    world.route = CheckOutcome::Failed;
+    world
+}
+
+#[test]
+fn a_backend_is_judged_while_another_service_waits() {
+    assert_matches!(
+        with_running_migration(false).fails_after(9),
+        Cause::Route { .. }
+    );
+}
+
+#[test]
+fn a_route_may_fail_while_a_service_waits_for_the_new_password_of_its_database() {
+    assert_matches!(
+        with_running_migration(true).run(100),
+        Action::Wait(Wait::Dependency { .. })
+    );
+}
+
+#[test]
+fn a_backend_that_hangs_after_its_health_check_is_no_slow_start() {
+    let mut world = World::new(&[server("app", "1"), site("front", "1")]);
+    world.change(with_health_check(server("app", "2")));
+    world.run(2);
+    world.complete("app");
+    assert!(!world.rollout.as_ref().unwrap().has_failing_route());
+
+    world.route = CheckOutcome::Unavailable;
+    world.run(1);
+    assert!(
+        world.rollout.as_ref().unwrap().has_failing_route(),
+        "the reserve is not held"
+    );
+    assert_matches!(world.fails_after(9), Cause::Route { .. });
+}
+
+#[test]
+fn the_last_check_waits_until_the_old_backend_has_stopped() {
+    let mut world = with_new_backend();
+    let old = TaskSummary {
+        is_up_to_date: false,
+        desired: TaskState::Shutdown,
+        ..task("old", TaskState::Running)
+    };
+    world.service("app").tasks.push(old);
+    assert_eq!(world.run(20), Action::Wait(Wait::Drain("app".to_owned())));
+
+    world.complete("app");
+    world.route = CheckOutcome::Failed;
+    assert_matches!(world.fails_after(10), Cause::Route { .. });
+}
+
+#[test]
+fn a_follower_is_written_only_once_the_site_has_passed() {
+    let following = |route| {
+        let mut world = World::new(&[
+            server("app", "1"),
+            site("front", "1"),
+            server("worker", "1"),
+        ]);
+        world.service("worker").is_worker = true;
+        world.change(server("app", "2"));
+        world.change(server("worker", "2")).dependencies = needs("app", Need::Ready);
+        world.run(5);
+        assert_eq!(world.written, ["app"]);
+
+        world.complete("app");
+        world.route = route;
+        world.run(15);
+        world.written
+    };
+
+    assert_eq!(following(CheckOutcome::Passed), ["app", "worker"]);
+    assert_eq!(following(CheckOutcome::Failed), ["app"]);
 }

@@ -148,3 +148,57 @@ fn a_lost_connection_is_no_verdict() {
     world.states.has_quorum = true;
     assert_matches!(world.run(2), Action::Wait(Wait::Service(_)));
 }
+
+#[test]
+fn a_worker_is_watched_as_long_as_a_site() {
+    let watched = || {
+        let mut world = updating(&[]);
+        world.service("app").is_worker = true;
+        world.complete("app");
+        assert_eq!(world.run(20), Action::Wait(Wait::Watch("app".to_owned())));
+        world
+    };
+    watched().succeeds();
+
+    let mut world = watched();
+    world
+        .service("app")
+        .tasks
+        .push(task("crashed", TaskState::Failed));
+    assert_matches!(failure(&world.fails_after(0)), Failure::Crashed(_));
+}
+
+#[test]
+fn an_unchanged_service_may_crash_once_but_has_to_recover() {
+    let disturbed = || {
+        let mut world = World::new(&[server("queue", "1"), server("worker", "1")]);
+        world.change(server("queue", "2"));
+        world.run(3);
+
+        world.complete("queue");
+        world.set("worker", TaskState::Failed, Some(UpdateState::Completed));
+        assert_eq!(
+            world.run(5),
+            Action::Wait(Wait::Service("worker".to_owned()))
+        );
+        world
+    };
+
+    let mut world = disturbed();
+    world
+        .service("worker")
+        .tasks
+        .insert(0, task("restarted", TaskState::Running));
+    assert_matches!(world.run(3), Action::Wait(_));
+    world.succeeds();
+
+    let mut world = disturbed();
+    for attempt in 0..3 {
+        assert_matches!(world.run(5), Action::Wait(_), "{attempt}");
+        world
+            .service("worker")
+            .tasks
+            .push(task(&attempt.to_string(), TaskState::Failed));
+    }
+    assert_matches!(world.run(5), Action::Undo(..));
+}

@@ -1,6 +1,10 @@
 use std::assert_matches;
 
+use shoal_protocol::stack::ReleaseState;
+use shoal_protocol::write::stack::RecordFate;
+
 use super::*;
+use crate::report::{Conclusion, Report};
 
 fn with_secret(mut spec: ServiceSpec, name: &str) -> ServiceSpec {
     let secret = json!({"SecretID": name, "SecretName": name, "File": {"Name": "password"}});
@@ -73,11 +77,8 @@ fn a_password_that_still_works_returns() {
 }
 
 #[test]
-fn a_password_in_a_url_is_kept_and_other_settings_return() {
-    for (variable, want) in [
-        ("DB_PASSWORD", "URL=pg://old:new@db"),
-        ("DB_MODE", "URL=pg://old:old@db"),
-    ] {
+fn every_variable_returns_and_a_mismatch_is_reported() {
+    for variable in ["DB_PASSWORD", "AUTH_BYPASS", "DB_MODE"] {
         let stack = |image, value| {
             [
                 with_variable("db", "1", &format!("{variable}={value}")),
@@ -85,7 +86,58 @@ fn a_password_in_a_url_is_kept_and_other_settings_return() {
             ]
         };
         let undo = undo_of(stack("1", "old"), stack("2", "new"), CheckOutcome::Failed);
-        assert_eq!(undo.returning[0].1, Some(with_variable("web", "1", want)));
+
+        let want = with_variable("web", "1", "URL=pg://old:old@db");
+        assert_eq!(undo.returning[0].1, Some(want));
+        assert_eq!(
+            undo.replaced,
+            [ReplacedSecret {
+                name: variable.to_owned(),
+                service: "db".to_owned(),
+                is_kept: false
+            }]
+        );
+    }
+}
+
+#[test]
+fn a_release_is_undone_only_if_the_site_works_and_nothing_stays() {
+    let route = Cause::Route {
+        name: SITE.to_owned(),
+        has_worked: true,
+    };
+    for (undo, remaining, want, remedy) in [
+        (Outcome::Succeeded, &[][..], ReleaseState::Undone, ""),
+        (
+            Outcome::Succeeded,
+            &["db".to_owned()],
+            ReleaseState::Failed,
+            "of db stays; to return, run 'shoal stack rollback shop'",
+        ),
+        (
+            Outcome::Failed(vec![route.clone()]),
+            &[],
+            ReleaseState::Failed,
+            "fails on its previous version too",
+        ),
+    ] {
+        let conclusion = Conclusion {
+            outcome: Outcome::Failed(vec![route.clone()]),
+            undo: Some(undo),
+            remaining: remaining.to_vec(),
+            record: RecordFate::Keep,
+            routes: BTreeMap::new(),
+        };
+        let report = Report {
+            conclusion: Some(conclusion),
+            ..Report::default()
+        };
+
+        let progress = report.progress("shop", String::new());
+        assert!(
+            progress.state == want && progress.cause.contains(remedy),
+            "{progress:?}"
+        );
     }
 }
 

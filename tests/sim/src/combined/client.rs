@@ -222,7 +222,11 @@ impl Client {
         };
         self.stage = Stage::Submitting(
             sim.now + self.upload,
-            Box::new(submission.into_change(&stored).expect("the plan is small")),
+            Box::new(
+                submission
+                    .into_change(STACK, &stored)
+                    .expect("the plan is small"),
+            ),
         );
     }
 

@@ -25,6 +25,7 @@ use crate::WAIT;
 mod passwords;
 mod stacks;
 mod unattended;
+mod uploads_and_jobs;
 
 /// Chromium resolves this name to the loopback address.
 const HOST: &str = "shop.localhost";
@@ -268,9 +269,10 @@ fn a_site_that_answers_500_is_not_ready_and_shows_as_a_problem() -> Result<()> {
         let mut project = Project::new(lab, 1)?;
         let first = project.deploy(1, "500")?;
         ensure!(
-            first
-                .stderr
-                .contains("has a problem: it responds with status 500"),
+            first.code == 1
+                && first
+                    .stderr
+                    .contains("has a problem: it responds with status 500"),
             "{first:?}"
         );
 

@@ -66,7 +66,7 @@ pub(crate) async fn submit(
         .map(|service| (service.spec.name.as_str(), service));
     let (stored, warnings) = api.prepare_plan(&submission, &services.collect()).await?;
     let id = ReleaseStatus::format_id(submission.request.id);
-    let change = submission.into_change(&stored);
+    let change = submission.into_change(&stack, &stored);
     let change =
         change.map_err(|error| ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, error.to_string()))?;
     write(&api, stack, change).await?;

@@ -76,6 +76,7 @@ impl Stored<'_> {
             waits_for_data,
             implies_restarts: store.level() >= Level::IMPLIED_RESTARTS,
             verdicts: verdicts.as_ref(),
+            has_failing_route: guard::has_failing_route(service, store),
             sharers: &sharers,
             now,
         };

@@ -51,6 +51,7 @@ struct World {
     waits_for_data: bool,
     sharers: VolumeSharers,
     verdicts: Option<Verdicts>,
+    has_failing_route: bool,
     /// Images that no node can get.
     missing: BTreeSet<&'static str>,
     /// A node that can get no image any more.
@@ -87,6 +88,7 @@ impl World {
             waits_for_data: false,
             sharers: VolumeSharers::default(),
             verdicts: None,
+            has_failing_route: false,
             missing: BTreeSet::new(),
             cut_off: None,
             told: Vec::new(),
@@ -157,6 +159,7 @@ impl World {
             waits_for_data: self.waits_for_data,
             implies_restarts: true,
             verdicts: self.verdicts.as_ref(),
+            has_failing_route: self.has_failing_route,
             sharers: &self.sharers,
             now: self.now,
         };

@@ -41,19 +41,28 @@ impl<'a> Project<'a> {
 
 #[test]
 #[ignore = "needs root"]
-fn neither_an_undo_nor_a_later_one_brings_a_replaced_password_back() -> Result<()> {
+fn a_password_in_a_variable_returns_and_the_result_names_the_repair() -> Result<()> {
     on_three_nodes(|lab| {
         let mut project = Project::with_password(lab, "first")?;
         project.set_password(&["db", "web"], "second");
-        for version in [2, 3] {
-            let output = project.deploy(version, "exit")?;
-            ensure!(output.code == 1, "{output:?}");
-            project.expect_version(1)?;
-        }
+        let output = project.deploy(2, "exit")?;
+        let mismatch = "shop_db stays on the new value of DB_PASSWORD";
+        ensure!(
+            output.code == 1 && output.stderr.contains(mismatch),
+            "{output:?}"
+        );
 
-        project.deploy(4, "")?.success()?;
+        let history = project
+            .shoal("stack history --format {{.Detail}}")?
+            .success()?;
+        let last = history.lines().last().unwrap_or_default();
+        ensure!(
+            last.starts_with("failed") && last.ends_with("run 'shoal stack rollback shop'"),
+            "{history}"
+        );
+
         project.shoal("stack rollback")?.success()?;
-        project.redis("second", "ping")?;
+        project.redis("first", "ping")?;
         project.expect_version(1)
     })
 }

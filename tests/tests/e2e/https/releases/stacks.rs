@@ -43,10 +43,20 @@ fn service(command: &str, mounts: &[&str]) -> Result<Value> {
 impl<'a> Project<'a> {
     /// Deploys version 1, with the route on the service `front`.
     pub(super) fn with_django(lab: &'a Lab, front: &str) -> Result<Self> {
+        Self::with_edited_django(lab, front, |_| Ok(()))
+    }
+
+    /// The same with a Compose file that `edit` has changed.
+    pub(super) fn with_edited_django(
+        lab: &'a Lab,
+        front: &str,
+        edit: impl FnOnce(&mut Value) -> Result<()>,
+    ) -> Result<Self> {
         let mut project = Self::new(lab, 1)?;
         fs::create_dir(project.directory.join("app"))?;
         for (name, text) in [
             ("orders.py", include_str!("../../../../https/orders.py")),
+            ("jobs.py", include_str!("../../../../https/jobs.py")),
             ("nginx.conf", NGINX),
             ("postgres.sh", POSTGRES),
         ] {
@@ -80,6 +90,7 @@ impl<'a> Project<'a> {
             json!({format!("shoal.http.{port}"): HOST, format!("shoal.http.{port}.tls"): "off"});
 
         project.file = json!({"services": services, "volumes": {"data": {}}});
+        edit(&mut project.file)?;
         project.prepare(1, 1, "")?;
         project.shoal(DEPLOY)?.success()?;
         wait_until("the site serves", WAIT, || {
@@ -99,7 +110,12 @@ impl<'a> Project<'a> {
     }
 
     /// Deploys a release while visitors come. Returns its output and the number of failed requests.
-    fn release(&mut self, version: usize, schema: usize, fault: &str) -> Result<(Output, usize)> {
+    pub(super) fn release(
+        &mut self,
+        version: usize,
+        schema: usize,
+        fault: &str,
+    ) -> Result<(Output, usize)> {
         self.prepare(version, schema, fault)?;
         let (output, failed, visitors) = self.visited(DEPLOY, "/")?;
         println!(
@@ -221,7 +237,7 @@ fn good_releases_that_break_the_old_version_or_the_root_page_stay() -> Result<()
 
 #[test]
 #[ignore = "needs root"]
-fn a_site_with_uploads_returns_only_if_it_has_opted_in() -> Result<()> {
+fn a_single_replica_with_uploads_returns_only_if_it_has_opted_in() -> Result<()> {
     on_three_nodes(|lab| {
         let mut project = Project::with_django(lab, "web")?;
         project.file["volumes"]["uploads"] = json!({});

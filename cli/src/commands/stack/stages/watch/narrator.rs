@@ -244,7 +244,7 @@ impl Narrator {
                 format!("{name} is not rolled back, as {service} stays on its new value")
             } else {
                 format!(
-                    "{service} stays on the new value of {name}, but the site works with the old one, which the other services keep"
+                    "{service} stays on the new value of {name}, while the other services return to the old one"
                 )
             }]);
         }
@@ -268,7 +268,14 @@ impl Narrator {
             warn(&[format!("{name} is not rolled back, as {stay}{paused}")]);
         }
 
-        if let Some(error) = conclusion.undo.as_ref().and_then(Self::describe) {
+        let Some(undo) = &conclusion.undo else {
+            return;
+        };
+        if undo.is_failure_of_routes() {
+            warn(&[
+                "The services that can return have done so, but the site still fails".to_owned(),
+            ]);
+        } else if let Some(error) = Self::describe(undo) {
             warn(&[format!("failed to undo this deployment: {error}")]);
         }
     }
@@ -291,7 +298,9 @@ impl Narrator {
             step.change.has_new_spec() && !runs_once && !rolled_back.contains(&step.name)
         });
         let has_rest = match &conclusion.undo {
-            Some(Outcome::Succeeded) => conclusion.record == RecordFate::Keep,
+            Some(undo) if *undo == Outcome::Succeeded || undo.is_failure_of_routes() => {
+                conclusion.record == RecordFate::Keep
+            }
             Some(_) | None => has_changes,
         };
         // Without members, the stack has no version that has served.

@@ -14,6 +14,9 @@ use super::Reconciler;
 use super::strategy::extra_tasks;
 use crate::status::findings::one_line;
 
+/// Time after which an extended watch is considered again. The steps of a release do not mark its services as stale.
+const EXTENSION: Duration = Duration::from_secs(1);
+
 impl Reconciler<'_, '_> {
     /// Returns the guard and the state of an update that is in progress, or has failed and awaits its rollback.
     pub(super) fn guarded_update(&self) -> Option<(Guard, UpdateState)> {
@@ -90,10 +93,16 @@ impl Reconciler<'_, '_> {
             self.observations.passed.get(&task.id),
         ) {
             (Some((guard, _)), Some(&passed)) => {
-                self.desired.is_updated(task) && !self.is_due(passed + guard.watch)
+                self.desired.is_updated(task)
+                    && (!self.is_due(passed + guard.watch) || self.is_watch_extended())
             }
             (None, _) | (_, None) => false,
         }
+    }
+
+    /// Returns whether the old tasks stay in reserve after the watch, because the release may yet need them.
+    fn is_watch_extended(&self) -> bool {
+        self.input.has_failing_route && !self.is_due(self.input.now.time + EXTENSION)
     }
 
     /// Returns whether the other slots have enough old tasks for the reserve. The slot that is being reconciled is not

@@ -114,6 +114,19 @@ fn an_update_runs_one_extra_task_per_node_and_the_last_old_ones_are_the_reserve(
 }
 
 #[test]
+fn the_reserve_outlasts_the_watch_while_a_route_of_the_release_fails() {
+    let mut world = with_surge(1, "");
+    world.judge(&Verdict::Passed);
+    world.has_failing_route = true;
+    world.after(60);
+    assert_eq!(world.images().len(), 2);
+
+    world.has_failing_route = false;
+    world.after(1);
+    assert_eq!(world.images().concat(), "b");
+}
+
+#[test]
 fn tasks_that_fit_only_in_place_of_their_predecessors_are_replaced_one_at_a_time() {
     let mut world = with_surge(
         3,

@@ -11,7 +11,7 @@ use shoal_protocol::Time;
 use shoal_protocol::docker_api::TaskBlocker;
 
 /// Time after which it is a problem that a task listens only on other ports or addresses.
-const ELSEWHERE_GRACE: Duration = Duration::from_secs(10);
+const ELSEWHERE_GRACE: Duration = Duration::from_secs(5);
 
 /// Time after which it is a problem that a task listens on no port at all.
 pub(crate) const NOWHERE_GRACE: Duration = Duration::from_secs(60);
@@ -130,10 +130,11 @@ impl Readiness {
             !address.ip().is_loopback() && (address.port() == port || !expected.are_exact)
         });
         let is_late = waited >= expected.timeout;
+        let listens_elsewhere = !listeners.is_empty() && waited >= ELSEWHERE_GRACE;
 
         if listens || (is_late && !expected.are_required) {
             self.open.insert(port);
-        } else if is_late {
+        } else if is_late || listens_elsewhere && expected.are_required && expected.are_exact {
             self.diagnosis = Some(format!(
                 "{}{}, but its predecessor listened on port {port}",
                 TaskBlocker::NotListening,
@@ -197,7 +198,9 @@ mod tests {
             (false, true, "", 60, false, true),
             (false, true, "[::]:81", 1, true, false),
             (false, true, "127.0.0.1:80", 1, false, false),
-            (true, true, "[::]:81", 60, false, true),
+            (true, true, "[::]:81", 4, false, false),
+            (true, true, "[::]:81", 5, false, true),
+            (true, true, "", 59, false, false),
             (true, true, "[::]:80", 1, true, false),
             (true, true, "10.0.1.7:80", 1, true, false),
             (true, true, "[::1]:80", 60, false, true),

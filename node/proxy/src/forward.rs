@@ -16,6 +16,7 @@ use crate::balancer::Upstream;
 use crate::connect::{self, Checkout, Forwarded};
 use crate::error::Error;
 use crate::probe::Unanswered;
+use crate::recheck;
 use crate::request_body::{Progress, RequestBody};
 use crate::retry::{self, suspected};
 use crate::router::ActiveRoute;
@@ -84,6 +85,9 @@ pub(crate) async fn forward(
                         stopwatch.stop(response.status());
                     }
                     backend.responses.record(response.status().as_u16());
+                    if response.status().is_server_error() {
+                        recheck::start(worker, route, backend);
+                    }
 
                     let chosen = backend.endpoint;
                     let first = Forwarded { response, checkout, chosen };

@@ -35,6 +35,7 @@ mod pool;
 mod probe;
 mod proxy_protocol;
 mod quota;
+mod recheck;
 mod request_body;
 mod request_log;
 mod responses;

@@ -111,6 +111,21 @@ pub struct UpdateStatus {
 }
 
 impl Service {
+    /// Returns the number of tasks that have to complete; `None` for a service that keeps running. It needs the status.
+    pub fn total_completions(&self) -> Option<u64> {
+        let status = self.service_status.as_ref();
+        let (desired, completed) = status.map_or((0, 0), |status| {
+            (status.desired_tasks, status.completed_tasks)
+        });
+        match self.spec.mode.kind() {
+            ModeKind::Replicated { .. } | ModeKind::Global => {
+                self.completed_replicas().map(|_| desired.max(completed))
+            }
+            ModeKind::ReplicatedJob { completions, .. } => Some(completions),
+            ModeKind::GlobalJob => Some(desired + completed),
+        }
+    }
+
     /// Returns the state of the last update, if there was one.
     pub fn update_state(&self) -> Option<UpdateState> {
         self.update_status.as_ref().map(|update| update.state)

@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 use shoal_protocol::docker_api::Service;
-use shoal_protocol::spec::{ModeKind, PublishMode};
+use shoal_protocol::spec::PublishMode;
 use shoal_protocol::text::natural_sort::sort_by_name;
 
 use crate::client::Client;
@@ -172,15 +172,11 @@ fn replicas(service: &Service) -> String {
         ),
         None => (0, 0, 0),
     };
-    let total = match service.spec.mode.kind() {
-        ModeKind::Replicated { .. } | ModeKind::Global => {
-            service.completed_replicas().map(|_| desired.max(completed))
-        }
-        ModeKind::ReplicatedJob { completions, .. } => Some(completions),
-        ModeKind::GlobalJob => Some(desired + completed),
-    };
 
-    match (total, service.spec.task_template.placement.max_replicas) {
+    match (
+        service.total_completions(),
+        service.spec.task_template.placement.max_replicas,
+    ) {
         (Some(total), _) => format!("{running}/{desired} ({completed}/{total} completed)"),
         (None, 0) => format!("{running}/{desired}"),
         (None, max) => format!("{running}/{desired} (max {max} per node)"),

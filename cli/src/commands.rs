@@ -1,6 +1,6 @@
 //! The commands. Each module has the flags of one command and the function that executes it.
 
-mod cluster;
+pub(crate) mod cluster;
 mod container;
 mod context;
 mod help;

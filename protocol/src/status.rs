@@ -9,6 +9,10 @@ use serde::{Deserialize, Serialize};
 use crate::docker_api::{DiskSpace, ReleaseStatus, StandbyStatus};
 use crate::http::RouteStatus;
 
+mod problem;
+
+pub use problem::Problem;
+
 /// The health of the cluster, for `shoal status` and monitoring.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
@@ -29,14 +33,14 @@ pub struct StatusReport {
     pub nodes: Vec<NodeReport>,
     /// True if all responding nodes have the same replicated state, as far as they reported it.
     pub agree: bool,
-    /// Problems of the cluster; empty if it is healthy.
+    /// What this node's own checks have found, one line for each. The services that lack tasks are not among them.
     pub warnings: Vec<String>,
-    /// The same problems with their keys, by which alerts and clients tell a new problem from an old one.
+    /// All problems, one for each cause, the gravest first. `shoal status`, `shoal top`, the web page and alerts show these.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<Problem>,
     /// Features that this node's setup lacks. These are not faults.
     pub notes: Vec<String>,
-    /// Services that lack tasks. These are problems of their users, not of the cluster.
+    /// Services that lack tasks. Each is among the problems too.
     pub services: Vec<UnderReplicatedService>,
     /// The HTTP routes.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -53,7 +57,7 @@ pub struct StatusReport {
 }
 
 impl StatusReport {
-    /// Returns true if the cluster has no problems. Services may have some.
+    /// Returns true if the nodes are in sync, and this node's checks have found nothing. Services may lack tasks.
     pub fn is_healthy(&self) -> bool {
         self.quorum && self.agree && self.warnings.is_empty()
     }
@@ -92,21 +96,6 @@ impl StatusReport {
     }
 }
 
-/// A condition that an operator has to fix.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, rename_all = "PascalCase")]
-pub struct Problem {
-    /// Identifies the problem for as long as it lasts, and on every node, as `kind/subject`.
-    pub key: String,
-    /// The cause and the remedy. It may change while the problem lasts.
-    pub message: String,
-}
-
-impl Problem {
-    /// Key prefix of the problem that a node is not ready or not reachable. The node's ID follows.
-    pub const NODE: &str = "node/";
-}
-
 /// A service that has fewer running tasks than it should.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
@@ -122,6 +111,9 @@ pub struct UnderReplicatedService {
     pub desired: u64,
     /// The reason why one of the tasks does not run.
     pub reason: String,
+    /// The keys of the problems that would explain that. See [`Problem::causes`].
+    #[serde(skip)]
+    pub causes: Vec<String>,
 }
 
 /// The state of a lease, as this node knows it.

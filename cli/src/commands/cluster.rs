@@ -5,7 +5,7 @@ pub(super) mod backup;
 pub(super) mod events;
 pub(super) mod node_loss;
 pub(super) mod recover;
-pub(super) mod status;
+pub(crate) mod status;
 pub(super) mod top;
 pub(super) mod upgrade;
 pub(super) mod web;

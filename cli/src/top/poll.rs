@@ -8,6 +8,7 @@ use tokio::time::{sleep, timeout};
 
 use super::snapshot::{ClusterEvent, Snapshot};
 use crate::client::{Client, escape, response_timeout};
+use crate::commands::cluster::status::PATH_OF_ALL;
 use crate::error::CliError;
 use crate::lines::Lines;
 use crate::multiplex::FrameDecoder;
@@ -44,7 +45,7 @@ pub(crate) enum Update {
 pub(crate) async fn read_cluster(client: &Client) -> Result<Snapshot, CliError> {
     let snapshot = async {
         let snapshot = Snapshot {
-            status: client.get("/shoal/status").await?,
+            status: client.get(PATH_OF_ALL).await?,
             nodes: client.get("/nodes").await?,
             services: client.get("/services?status=true").await?,
             tasks: client.get("/tasks").await?,

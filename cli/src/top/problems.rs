@@ -34,9 +34,9 @@ pub(crate) fn with_releases(status: &StatusReport, width: usize, lines_max: usiz
 /// Returns the problems in full if they fit. Otherwise the last line counts those that are truncated or omitted.
 fn lines(status: &StatusReport, width: usize, lines_max: usize) -> Vec<String> {
     let all: Vec<String> = status
-        .warnings
+        .problems
         .iter()
-        .flat_map(|problem| marked(problem, width))
+        .flat_map(|problem| marked(&text_of(problem), width))
         .collect();
     if all.len() <= lines_max {
         return all;
@@ -46,7 +46,7 @@ fn lines(status: &StatusReport, width: usize, lines_max: usize) -> Vec<String> {
     let mut lines = Vec::new();
     let mut hidden = 0;
     for problem in by_priority(status) {
-        lines.extend(marked(problem, width));
+        lines.extend(marked(&text_of(problem), width));
         if lines.len() > capacity {
             hidden += 1;
         }
@@ -58,11 +58,19 @@ fn lines(status: &StatusReport, width: usize, lines_max: usize) -> Vec<String> {
     lines
 }
 
-/// Returns the problems with those of nodes that are not ready last, because the header counts these nodes anyway.
-fn by_priority(status: &StatusReport) -> Vec<&String> {
+/// Returns the problems with those of lost nodes last, unless they have consequences. The header counts these nodes anyway.
+fn by_priority(status: &StatusReport) -> Vec<&Problem> {
     let mut problems: Vec<&Problem> = status.problems.iter().collect();
-    problems.sort_by_key(|problem| problem.key.starts_with(Problem::NODE));
-    problems.iter().map(|problem| &problem.message).collect()
+    problems.sort_by_key(|problem| {
+        problem.key.starts_with(Problem::NODE) && problem.consequences.is_empty()
+    });
+    problems
+}
+
+fn text_of(problem: &Problem) -> String {
+    let mut lines = problem.consequence_lines();
+    lines.insert(0, problem.message.clone());
+    lines.join("; ")
 }
 
 /// Returns the lines of one problem, the first of them with a mark.
@@ -82,11 +90,7 @@ mod tests {
     fn status(problems: &[(&str, &str)]) -> StatusReport {
         let mut status = StatusReport::default();
         for &(key, message) in problems {
-            status.warnings.push(message.to_owned());
-            status.problems.push(Problem {
-                key: key.to_owned(),
-                message: message.to_owned(),
-            });
+            status.problems.push(Problem::new(key, message));
         }
         status
     }

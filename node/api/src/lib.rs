@@ -11,7 +11,6 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use axum::Router;
-use axum::extract::DefaultBodyLimit;
 use shoal_protocol::NodeId;
 use shoal_semaphore::{FairSemaphore, Limits};
 
@@ -46,6 +45,7 @@ pub use events::EventBus;
 pub use metrics::Metrics;
 pub use server::caller::FromPeer;
 pub use shoal::service_images::pull_on_keepers;
+pub use shoal::status::ungrouped_status;
 pub use shoal::volumes::peer_routes::COPY_HEADER;
 pub use snapshot::{Snapshot, SnapshotQuery};
 
@@ -94,9 +94,8 @@ pub fn router(backend: Arc<dyn Backend>, metrics: Arc<Metrics>) -> Router {
         .merge(local::routes())
         .merge(shoal::routes(&api))
         .fallback(server::unsupported::fallback)
-        .method_not_allowed_fallback(server::unsupported::fallback)
-        .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
-        .with_state(api.clone());
+        .method_not_allowed_fallback(server::unsupported::fallback);
+    let routes = server::body_limit::by_default(BODY_BYTES_MAX, routes).with_state(api.clone());
 
     // The middleware removes the version from the path, which has to happen before routing. So it wraps the whole
     // router.

@@ -2,6 +2,7 @@
 
 pub(crate) mod api_version;
 pub mod audit;
+pub(crate) mod body_limit;
 pub(crate) mod caller;
 pub(crate) mod client_version;
 pub(crate) mod fan_out;

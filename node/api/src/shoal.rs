@@ -1,11 +1,11 @@
 //! The routes that shoal adds to Docker's API: `/shoal/*` and the web page.
 
 use axum::Router;
-use axum::extract::DefaultBodyLimit;
 use axum::routing::{get, post};
 use shoal_identity::BACKUP_BYTES_MAX;
 use shoal_release::PLAN_BYTES_MAX;
 
+use crate::server::body_limit;
 use crate::swarm::services::{release, resolve_image};
 use crate::swarm::{nodes, secrets_configs};
 use crate::{Api, logs};
@@ -27,7 +27,7 @@ pub(crate) mod service_images;
 mod services;
 mod stacks;
 pub(crate) mod stats;
-mod status;
+pub(crate) mod status;
 mod upgrade;
 pub(crate) mod volumes;
 
@@ -40,11 +40,11 @@ pub(super) fn routes(api: &Api) -> Router<Api> {
         .route("/shoal/paths", get(host_paths::list))
         .route(
             "/shoal/plan",
-            post(plan::review).layer(DefaultBodyLimit::max(plan::BODY_BYTES_MAX)),
+            body_limit::at_most(plan::BODY_BYTES_MAX, post(plan::review)),
         )
         .route(
             "/shoal/plan/nodes",
-            post(plan::choose_nodes).layer(DefaultBodyLimit::max(plan::BODY_BYTES_MAX)),
+            body_limit::at_most(plan::BODY_BYTES_MAX, post(plan::choose_nodes)),
         )
         .route("/shoal/release/state", get(release::state))
         .route("/shoal/stacks/{name}", get(stacks::state))
@@ -52,9 +52,10 @@ pub(super) fn routes(api: &Api) -> Router<Api> {
         .route("/shoal/stacks/{name}/abandon", post(stacks::abandon))
         .route(
             "/shoal/stacks/{name}/releases",
-            get(stacks::list)
-                .post(stacks::submission::submit)
-                .layer(DefaultBodyLimit::max(PLAN_BYTES_MAX)),
+            body_limit::at_most(
+                PLAN_BYTES_MAX,
+                get(stacks::list).post(stacks::submission::submit),
+            ),
         )
         .route("/shoal/stacks/{name}/copies", post(stacks::report_copies))
         .route("/shoal/routes", get(http_routes::list))
@@ -102,7 +103,7 @@ pub(super) fn routes(api: &Api) -> Router<Api> {
         .route("/shoal/backup", post(recovery::backup))
         .route(
             "/shoal/restore",
-            post(recovery::restore).layer(DefaultBodyLimit::max(BACKUP_BYTES_MAX)),
+            body_limit::at_most(BACKUP_BYTES_MAX, post(recovery::restore)),
         )
         .merge(volumes::routes(api))
 }

@@ -12,7 +12,7 @@ use shoal_protocol::object::{Kind, ObjectHead};
 use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::validate::read_template;
 use shoal_protocol::spec::{NodeSpec, ServiceSpec};
-use shoal_protocol::status::UnderReplicatedService;
+use shoal_protocol::status::{Problem, UnderReplicatedService};
 use shoal_protocol::value::{
     ClusterObject, NodeObject, NodeStatus, Progress, Restarts, Runs, ServiceObject, SlotTask,
     TaskReport,
@@ -103,6 +103,8 @@ pub struct Snapshot {
     pub service_health: Vec<ServiceHealth>,
     /// The under-replicated services; empty unless requested.
     pub under_replicated: Vec<UnderReplicatedService>,
+    /// The services whose tasks keep failing; requested together with `under_replicated`.
+    pub crash_loops: Vec<Problem>,
     /// Notes about volumes that need the user's attention; requested together with `under_replicated`.
     pub notes: Vec<String>,
     /// The requested secrets, configs or networks, by identifier.

@@ -22,19 +22,19 @@ const LINK_WAIT_MAX: Duration = HANDSHAKE_TIMEOUT;
 const LINK_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The fixed paths of the allowlist, by method and caller. See [`is_allowed_for_peer`].
-const GET_BY_ANY_NODE: [&str; 6] = [
+const GET_BY_ANY_NODE: [&str; 7] = [
     "/shoal/data",
     "/shoal/disks",
     "/shoal/links",
     "/shoal/networks/check",
+    "/shoal/problems",
     "/shoal/stats",
     "/shoal/volumes",
 ];
-const GET_BY_MANAGERS: [&str; 6] = [
+const GET_BY_MANAGERS: [&str; 5] = [
     "/shoal/images",
     "/shoal/inventory",
     "/shoal/paths",
-    "/shoal/problems",
     "/shoal/routes/log",
     "/shoal/tagged",
 ];

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use shoal_protocol::docker_api::{NodeDisk, ReleaseStatus};
-use shoal_protocol::status::{NodeReport, StatusReport, UnderReplicatedService};
+use shoal_protocol::status::{NodeReport, Problem, StatusReport};
 use shoal_protocol::text::natural_sort::sort_by_name;
 use shoal_protocol::text::units::human_size;
 
@@ -16,8 +16,11 @@ use crate::inspect;
 use crate::output::{TABLE, print, short_id};
 use crate::table;
 
-/// Exit status if the cluster is healthy, but a service is not.
-const EXIT_UNDER_REPLICATED: u8 = 3;
+/// The path of the status with the problems of all nodes.
+pub(crate) const PATH_OF_ALL: &str = "/shoal/status?all=1";
+
+/// Exit status if the only problems are services that lack tasks, or keep crashing.
+const EXIT_SERVICES: u8 = 3;
 
 /// Timeout for the nodes to converge on the same state, and the polling interval.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
@@ -26,17 +29,22 @@ const SYNC_POLL: Duration = Duration::from_millis(100);
 /// Flags of `status`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_long_help = "Exit status: 0 if the cluster is healthy, 1 if it is not or does not respond.\n\
-                       Services that lack tasks are listed with the reason. They change the exit status only with \
-                       --services: to 3 if the cluster is healthy."
+    after_long_help = "Exit status: 0 if there is no problem, 3 if the only problems are services that lack tasks or keep \
+                       crashing, and 1 for any other problem, or if the node does not respond."
 )]
 pub(crate) struct StatusArgs {
-    /// Exit with status 3 if a service lacks tasks, or runs on one of two volumes of a name
+    /// Let only problems of the cluster itself change the exit status, and not those of services and sites
+    #[arg(long, conflicts_with = "services")]
+    nodes: bool,
+    /// Let problems of services and sites change the exit status too, which is the default
     #[arg(long)]
     services: bool,
+    /// Also show the links, leases and digests of the nodes
+    #[arg(short, long)]
+    verbose: bool,
     /// Show how the loss of a node, or of every node in turn, would affect each service; exit with status 3 if a
     /// service would stop
-    #[arg(long, value_name = "NODE", num_args = 0..=1, default_missing_value = "", conflicts_with = "services")]
+    #[arg(long, value_name = "NODE", num_args = 0..=1, default_missing_value = "", conflicts_with_all = ["nodes", "services", "verbose"])]
     if_lost: Option<String>,
     /// Format output: 'table', 'json', or a Go template
     #[arg(long, default_value = TABLE, value_name = "FORMAT")]
@@ -58,19 +66,27 @@ pub(crate) async fn run(client: &Client, args: StatusArgs) -> Result<(), CliErro
     let status: StatusReport = serde_json::from_value(value).map_err(decode_error)?;
 
     if text.is_empty() {
-        print(&render(&status))?;
+        print(&render(&status, args.verbose))?;
         node_loss::mention(client, |_| true).await?;
     } else {
         print(&text)?;
     }
 
     // The problems were printed; the exit status only reports that there are some.
-    if !status.is_healthy() {
-        Err(CliError::Failed(String::new()))
-    } else if args.services && !status.services.is_empty() {
-        Err(CliError::Exited(EXIT_UNDER_REPLICATED))
+    match exit_status(&status, args.services || !args.nodes) {
+        0 => Ok(()),
+        code => Err(CliError::Exited(code)),
+    }
+}
+
+fn exit_status(status: &StatusReport, counts_workloads: bool) -> u8 {
+    let are_of_workloads = status.problems.iter().all(Problem::is_of_workload);
+    if status.problems.is_empty() || are_of_workloads && !counts_workloads {
+        0
+    } else if are_of_workloads && status.warnings.is_empty() {
+        EXIT_SERVICES
     } else {
-        Ok(())
+        1
     }
 }
 
@@ -78,7 +94,7 @@ pub(crate) async fn run(client: &Client, args: StatusArgs) -> Result<(), CliErro
 async fn settled_status(client: &Client) -> Result<Value, CliError> {
     let started = Instant::now();
     loop {
-        let value: Value = client.get("/shoal/status").await?;
+        let value: Value = client.get(PATH_OF_ALL).await?;
         let is_converging = value["Agree"] == false && value["Warnings"] == json!([]);
         if !is_converging || started.elapsed() >= SYNC_TIMEOUT {
             return Ok(value);
@@ -92,50 +108,50 @@ pub(crate) async fn read_disks(client: &Client) -> Result<Vec<NodeDisk>, CliErro
     client.get("/shoal/disks").await
 }
 
-/// Adds the disks to a status, with warnings for the other nodes. The daemon already warns about its own disk.
+/// Adds the disks to a status.
 fn add_disks(status: &mut Value, disks: &[NodeDisk]) {
-    for NodeDisk { id, hostname, disk } in disks {
+    for NodeDisk { id, disk, .. } in disks {
         let mut nodes = status["Nodes"].as_array_mut().into_iter().flatten();
         if let Some(node) = nodes.find(|node| node["ID"] == *id) {
             node["Disk"] = json!(disk);
         }
-
-        if status["Node"] == *id {
-            continue;
-        }
-        let Some(warning) = disk.and_then(|disk| disk.warning(&format!("node {hostname}"))) else {
-            continue;
-        };
-        let problem = json!({"Key": format!("local/{id}/disk-space"), "Message": warning});
-        push(&mut status["Problems"], problem);
-        push(&mut status["Warnings"], warning.into());
     }
 }
 
-/// Appends to a JSON list, which the daemon omits if it is empty.
-fn push(list: &mut Value, item: Value) {
-    match list.as_array_mut() {
-        Some(items) => items.push(item),
-        None => *list = json!([item]),
+/// The problems come last, where a terminal still shows them.
+fn render(status: &StatusReport, is_verbose: bool) -> String {
+    let mut text = overview(status, is_verbose);
+    if is_verbose {
+        text.push_str(&verbose_node_table(status));
+        text.push_str(&lease_summary(status));
+    } else {
+        text.push_str(&node_table(status));
     }
-}
-
-fn render(status: &StatusReport) -> String {
-    let mut text = overview(status);
-    text.push_str(&node_table(status));
-    text.push_str(&lease_summary(status));
     text.push_str(&route::ls::summary(&status.routes));
-    text.push_str(&service_table(status));
     text.push_str(&volume::standby_table(&status.standbys));
     text.push_str(&release_table(&status.releases));
 
-    for warning in &status.warnings {
-        text.push_str(&format!("WARNING: {warning}\n"));
+    let remarks = remarks(status);
+    if !remarks.is_empty() && !text.ends_with("\n\n") {
+        text.push('\n');
     }
+    table::printable(&(text + &remarks))
+}
+
+/// Lists the notes, and then each problem with its consequences.
+fn remarks(status: &StatusReport) -> String {
+    let mut text = String::new();
     for note in &status.notes {
         text.push_str(&format!("Note: {note}\n"));
     }
-    table::printable(&text)
+
+    for problem in &status.problems {
+        text.push_str(&format!("WARNING: {}\n", problem.message));
+        for line in problem.consequence_lines() {
+            text.push_str(&format!("  - {line}\n"));
+        }
+    }
+    text
 }
 
 /// Lists the releases that are running or have failed; empty if there are none.
@@ -156,7 +172,7 @@ fn release_table(releases: &[ReleaseStatus]) -> String {
     )
 }
 
-fn overview(status: &StatusReport) -> String {
+fn overview(status: &StatusReport, is_verbose: bool) -> String {
     let mut voters: Vec<String> = status
         .voters
         .iter()
@@ -169,14 +185,23 @@ fn overview(status: &StatusReport) -> String {
         more => format!("the loss of {more} voters"),
     };
 
-    format!(
-        "Cluster:   {}\nNode:      {}\nQuorum:    {}\nVoters:    {}\nSurvives:  {losses}\nIn sync:   {}\n\n",
+    let mut text = format!(
+        "Cluster:   {}\nNode:      {}\nQuorum:    {}\nVoters:    {}\nSurvives:  {losses}\n",
         status.cluster,
         hostname(status, &status.node),
         yes_no(status.quorum),
         voters.join(", "),
-        yes_no(status.agree)
-    )
+    );
+    if is_verbose {
+        // Without a quorum, this node is only in sync with the minority that it reaches.
+        let is_in_sync = if status.quorum {
+            yes_no(status.agree)
+        } else {
+            "unknown"
+        };
+        text.push_str(&format!("In sync:   {is_in_sync}\n"));
+    }
+    text + "\n"
 }
 
 /// Returns the hostname of a node, or its ID if the status does not list it.
@@ -191,10 +216,38 @@ fn yes_no(value: bool) -> &'static str {
     if value { "yes" } else { "no" }
 }
 
-fn node_table(status: &StatusReport) -> String {
+fn sorted_nodes(status: &StatusReport) -> Vec<&NodeReport> {
     let mut nodes: Vec<_> = status.nodes.iter().collect();
     sort_by_name(&mut nodes, |node| &node.hostname);
-    let rows: Vec<_> = nodes.iter().map(|node| node_row(status, node)).collect();
+    nodes
+}
+
+fn node_table(status: &StatusReport) -> String {
+    let rows = sorted_nodes(status).into_iter().map(|node| {
+        [
+            node.id.clone(),
+            node.hostname.clone(),
+            node.state.clone(),
+            disk_free(node),
+        ]
+    });
+    table::render(
+        ["ID", "HOSTNAME", "STATE", "DISK FREE"],
+        &Vec::from_iter(rows),
+    )
+}
+
+fn disk_free(node: &NodeReport) -> String {
+    node.disk
+        .map(|disk| human_size(disk.free_bytes))
+        .unwrap_or_default()
+}
+
+fn verbose_node_table(status: &StatusReport) -> String {
+    let rows: Vec<_> = sorted_nodes(status)
+        .into_iter()
+        .map(|node| node_row(status, node))
+        .collect();
 
     let headings = [
         "ID",
@@ -211,7 +264,6 @@ fn node_table(status: &StatusReport) -> String {
 
 fn node_row(status: &StatusReport, node: &NodeReport) -> [String; 8] {
     let (link, round_trip) = link(node, &status.node);
-    let disk_free = node.disk.map(|disk| human_size(disk.free_bytes));
 
     [
         node.id.clone(),
@@ -221,7 +273,7 @@ fn node_row(status: &StatusReport, node: &NodeReport) -> [String; 8] {
         round_trip,
         short_id(&node.digest).to_owned(),
         status.held_by(&node.id),
-        disk_free.unwrap_or_default(),
+        disk_free(node),
     ]
 }
 
@@ -262,49 +314,13 @@ fn lease_summary(status: &StatusReport) -> String {
     text
 }
 
-/// Lists the under-replicated services. Returns an empty string if there are none.
-fn service_table(status: &StatusReport) -> String {
-    let mut services: Vec<_> = status.services.iter().collect();
-    if services.is_empty() {
-        return String::new();
-    }
-
-    sort_by_name(&mut services, |service| &service.name);
-    let rows: Vec<_> = services.into_iter().map(service_row).collect();
-    format!(
-        "\n{}\n",
-        table::render(["SERVICE", "RUNNING", "REASON"], &rows)
-    )
-}
-
-fn service_row(service: &UnderReplicatedService) -> [String; 3] {
-    let tasks = format!("{}/{}", service.running, service.desired);
-    [service.name.clone(), tasks, service.reason.clone()]
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::snapshot;
 
-    #[test]
-    fn a_nearly_full_disk_of_another_node_is_a_warning() {
-        let mut status = json!({"Node": "a", "Nodes": [{"ID": "a"}, {"ID": "b"}], "Warnings": []});
-        let disk =
-            |id| json!({"ID": id, "Hostname": id, "Disk": {"FreeBytes": 1, "TotalBytes": 100}});
-        let disks = ["a", "b"].map(|id| serde_json::from_value(disk(id)).unwrap());
-        add_disks(&mut status, &disks);
-
-        let status: StatusReport = serde_json::from_value(status).unwrap();
-        assert_eq!(status.nodes[1].disk, disks[1].disk);
-        assert_eq!((status.warnings.len(), status.problems.len()), (1, 1));
-        assert!(status.warnings[0].starts_with("the disk of node b is nearly full"));
-    }
-
-    #[test]
-    fn a_cluster_is_healthy_only_without_warnings() {
-        let mut status: StatusReport =
-            serde_json::from_value(json!({"Cluster": "c", "Node": "n", "Quorum": true, "Voters": ["n"],
+    fn healthy() -> StatusReport {
+        serde_json::from_value(json!({"Cluster": "c", "Node": "n", "Quorum": true, "Voters": ["n"],
             "Leases": [{"Lease": "catalog", "Holder": "n", "Epoch": 3, "ExpiresInMs": 10},
             {"Lease": "shard-0", "Holder": "", "Epoch": 0, "ExpiresInMs": 0}],
             "Nodes": [{"ID": "a", "Hostname": "n10", "State": "ready", "Digest": "ab",
@@ -312,30 +328,41 @@ mod tests {
             {"ID": "b", "Hostname": "n2", "State": "ready", "Digest": "ab", "Link": null},
             {"ID": "n", "Hostname": "n1", "State": "ready", "Digest": "ab", "Disk": {"FreeBytes": 12_000_000_000_u64}}],
             "Agree": true, "Warnings": []}))
-            .unwrap();
-        assert!(status.is_healthy());
-        let text = render(&status);
-        assert!(
-            text.contains("\nn         n1         ready                                    ab        catalog   12GB\n"),
-            "{text}"
-        );
-        assert!(text.contains("1 lease has no holder"));
-        snapshot::check("output/status.txt", &text);
+        .unwrap()
+    }
+
+    #[test]
+    fn leases_and_digests_are_shown_only_on_request() {
+        snapshot::check("output/status-verbose.txt", &render(&healthy(), true));
+        snapshot::check("output/status.txt", &render(&healthy(), false));
+    }
+
+    #[test]
+    fn the_exit_status_follows_the_listed_problems() {
+        let both = |status: &StatusReport| [true, false].map(|all| exit_status(status, all));
+        let mut status = healthy();
         status
             .notes
             .push("containers reach no other networks".to_owned());
-        assert!(
-            status.is_healthy()
-                && render(&status).ends_with("\nNote: containers reach no other networks\n")
+        assert_eq!(both(&status), [0, 0]);
+
+        let service = Problem::new(
+            "service/s",
+            "service web runs 1 of 2 tasks: web.2: no suitable node",
         );
-        let lacking = json!([{"ID": "s", "Name": "web", "Running": 1, "Desired": 2, "Reason": "web.2: no suitable node"}]);
-        status.services = serde_json::from_value(lacking).unwrap();
-        assert!(
-            status.is_healthy(),
-            "scripts wait for a cluster, not for its services"
-        );
-        snapshot::check("output/status-services.txt", &render(&status));
-        status.warnings.push("node n2 is down".to_owned());
-        assert!(!status.is_healthy());
+        status.problems.push(service.clone());
+        assert_eq!(both(&status), [EXIT_SERVICES, 0]);
+
+        let route = Problem::new("route/a.test", "route a.test: it fails");
+        status.warnings.push(route.message.clone());
+        status.problems.push(route);
+        assert_eq!(both(&status), [1, 0]);
+
+        status.problems[0] = Problem {
+            consequences: vec![service],
+            ..Problem::new("node/b", "node n2 is down")
+        };
+        assert_eq!(both(&status), [1, 1]);
+        snapshot::check("output/status-problems.txt", &render(&status, false));
     }
 }

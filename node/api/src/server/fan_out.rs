@@ -63,21 +63,24 @@ pub(crate) async fn query_node<T: DeserializeOwned>(
         return Err(ApiError::unavailable("the node is down"));
     }
 
+    let entries = timeout(RESPONSE_TIMEOUT, fetch_list(api, node.id, path))
+        .await
+        .unwrap_or_else(|_| Err(ApiError::unavailable("timed out waiting for a response")))?;
+    let own = entries.into_iter().next();
+    own.ok_or_else(|| ApiError::internal("the node's response is empty"))
+}
+
+/// Sends a query to another node, which responds with a list. The caller limits the time.
+pub(crate) async fn fetch_list<T: DeserializeOwned>(
+    api: &Api,
+    node: NodeId,
+    path: &str,
+) -> Result<Vec<T>, ApiError> {
     let request = Request::builder()
         .uri(path)
         .header(header::HOST, "node")
         .body(Body::empty())
         .map_err(|error| ApiError::internal(error.to_string()))?;
-    timeout(RESPONSE_TIMEOUT, fetch_entry(api, node.id, request))
-        .await
-        .unwrap_or_else(|_| Err(ApiError::unavailable("timed out waiting for a response")))
-}
-
-async fn fetch_entry<T: DeserializeOwned>(
-    api: &Api,
-    node: NodeId,
-    request: Request,
-) -> Result<T, ApiError> {
     let response = api.backend.forward(node, request).await?;
     let status = response.status();
     if !status.is_success() {
@@ -89,10 +92,5 @@ async fn fetch_entry<T: DeserializeOwned>(
         .await
         .map_err(|error| ApiError::unavailable(error.to_string()))?
         .to_bytes();
-    let entries: Vec<T> =
-        serde_json::from_slice(&body).map_err(|error| ApiError::internal(error.to_string()))?;
-    entries
-        .into_iter()
-        .next()
-        .ok_or_else(|| ApiError::internal("the node's response is empty"))
+    serde_json::from_slice(&body).map_err(|error| ApiError::internal(error.to_string()))
 }

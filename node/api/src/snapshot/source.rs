@@ -6,6 +6,7 @@ use std::net::Ipv4Addr;
 use shoal_control::network::overlay::plan::virtual_addresses;
 use shoal_control::scheduling::orchestrator::is_complete;
 use shoal_control::state::store::Store;
+use shoal_control::status::crash_loops;
 use shoal_protocol::credentials::token::Role;
 use shoal_protocol::docker_api::VirtualIp;
 use shoal_protocol::object::{Kind, ObjectHead, network};
@@ -90,6 +91,11 @@ impl Source<'_> {
             running,
             service_health,
             under_replicated,
+            crash_loops: query
+                .under_replicated_at
+                .into_iter()
+                .flat_map(|now| crash_loops::problems(self.store, now))
+                .collect(),
             notes,
             objects,
         }
@@ -155,7 +161,7 @@ impl Source<'_> {
     /// returned ones.
     fn top_tasks(&self, limit: usize) -> (Vec<TaskView>, usize) {
         let up = self.live_nodes();
-        let mut ranked: [Vec<TaskRef<'_>>; 3] = Default::default();
+        let mut ranked: [Vec<TaskRef<'_>>; 4] = Default::default();
         for (service, slot, task) in self.all_tasks() {
             if let Some(rank) = rank(task, self.state_of(task, &up)) {
                 ranked[rank].push((service, slot, task));
@@ -497,11 +503,12 @@ fn tasks_of(
     slot.tasks.iter().map(move |task| (service, name, task))
 }
 
-/// Returns the importance of a task for users, 0 being the highest; `None` for a task that terminated as intended.
+/// Returns the importance of a task for users, 0 being the highest; `None` for a task that was stopped as intended.
 fn rank(task: &SlotTask, state: TaskState) -> Option<usize> {
     match state {
         TaskState::Running => Some(1),
-        TaskState::Complete | TaskState::Shutdown | TaskState::Remove => None,
+        TaskState::Complete => Some(3),
+        TaskState::Shutdown | TaskState::Remove => None,
         _ if task.desired <= TaskState::Running => Some(0),
         _ => Some(2),
     }

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use shoal_control::membership::renewal::Validity;
-use shoal_control::status::findings::{Findings, Problem, one_line};
+use shoal_control::status::findings::{Findings, Problem, keys_of_node, one_line};
 use shoal_protocol::peer::lease::{LeaseId, VoterSet};
 use shoal_protocol::status::{LeaseReport, LinkReport, NodeReport, StatusReport};
 use shoal_protocol::value::{NodeStatus, UnfitnessKind};
@@ -12,9 +12,6 @@ use shoal_protocol::{ClusterId, Level, NodeId, WallTime};
 
 use super::NodeState;
 use crate::render::{INCOMPATIBLE, string_or_empty};
-
-/// Key of the problem that a majority of the voters does not respond.
-pub const QUORUM: &str = "quorum";
 
 /// The facts from which a node judges the health of its cluster.
 #[derive(Debug, Clone)]
@@ -298,7 +295,7 @@ fn can_vote(node: &NodeFacts) -> bool {
 fn check(facts: &StatusFacts) -> Findings {
     let mut findings = Findings::default();
     if !facts.quorum {
-        findings.problem(QUORUM, quorum_warning(facts));
+        findings.problem(Problem::QUORUM, quorum_warning(facts));
     }
 
     let new = new_voters(facts);
@@ -319,10 +316,14 @@ fn check(facts: &StatusFacts) -> Findings {
         .map(|lease| lease.lease.to_string())
         .collect();
     if !unheld.is_empty() && facts.quorum {
-        findings.problem(
+        let problem = Problem::new(
             "leases",
             format!("leases without a holder: {}", unheld.join(", ")),
         );
+        let voters = facts.voters.members.iter().copied();
+        findings
+            .problems
+            .push(problem.caused_by(voters.flat_map(keys_of_node)));
     }
 
     for node in &facts.nodes {
@@ -374,15 +375,27 @@ fn quorum_warning(facts: &StatusFacts) -> String {
 
 fn check_node(facts: &StatusFacts, node: &NodeFacts, findings: &mut Findings) {
     let name = name(node);
-    let key = format!("{}{}", Problem::NODE, node.id);
-    if node.state == NodeState::Incompatible {
-        findings.problem(key, format!("{name} {INCOMPATIBLE}"));
-    } else if node.state != NodeState::Ready {
-        findings.problem(key, absence_warning(facts, node));
+    let [absent, unfit] = keys_of_node(node.id);
+    if node.state != NodeState::Ready {
+        let warning = if node.state == NodeState::Incompatible {
+            format!("{name} {INCOMPATIBLE}")
+        } else {
+            absence_warning(facts, node)
+        };
+        // The voters that are missing are listed with the quorum that they have cost.
+        let quorum = facts
+            .voters
+            .contains(node.id)
+            .then(|| Problem::QUORUM.to_owned());
+        findings
+            .problems
+            .push(Problem::new(&absent, warning).caused_by(quorum));
     }
 
     if let Some(warning) = unfit_warning(node) {
-        findings.problem(format!("unfit/{}", node.id), warning);
+        findings
+            .problems
+            .push(Problem::new(unfit, warning).caused_by([absent]));
     }
     for (port, error) in node.status.iter().flat_map(|status| &status.port_errors) {
         findings.problem(
@@ -553,10 +566,7 @@ mod tests {
     fn faults_of_this_node_become_warnings() {
         let mut facts = facts();
         let full = "this node's disk refuses writes: full";
-        facts.failures = vec![Problem {
-            key: "local/disk".to_owned(),
-            message: full.to_owned(),
-        }];
+        facts.failures = vec![Problem::new("local/disk", full)];
         facts.nodes[1]
             .status
             .as_mut()

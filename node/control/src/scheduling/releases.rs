@@ -79,15 +79,15 @@ pub fn recent_failures(store: &Store, now: WallTime) -> Vec<Problem> {
             } else {
                 "has failed"
             };
-            events.push(Problem {
-                key: format!("{EVENT}release/{}", release.id),
-                message: format!(
+            events.push(Problem::new(
+                format!("{EVENT}release/{}", release.id),
+                format!(
                     "{} by {} {result}: {}",
                     release.title(),
                     release.author,
                     release.cause
                 ),
-            });
+            ));
         }
     }
     events

@@ -14,7 +14,7 @@ use shoal_protocol::{NodeId, ServiceId, TaskId, WallTime};
 
 use self::outcome::Outcome;
 use crate::state::store::Store;
-use crate::status::findings::Findings;
+use crate::status::findings::{Findings, Problem};
 
 pub(crate) mod ingress_nodes;
 mod outcome;
@@ -206,7 +206,7 @@ fn check_runs(
         };
         let remedy = format!("{log}'shoal service run {name}' runs it again");
         findings.problem(
-            format!("service/{id}"),
+            format!("{}{id}", Problem::SERVICE),
             format!(
                 "the run of {name} for {} failed: {reason}; {remedy}",
                 format_time(spec, *time)

@@ -9,19 +9,17 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use shoal_protocol::Time;
 use shoal_protocol::value::Alerts;
-use shoal_protocol::{Time, WallTime};
 
 use crate::limits::backoff;
 use crate::state::store::Store;
 use crate::status::findings::{EVENT, Findings, Problem, one_line};
 
-mod crash_loops;
 mod local_problems;
 pub mod payload;
 
-pub use crash_loops::crash_loops;
-pub use local_problems::{LocalProblems, naming_node};
+pub use local_problems::{LocalProblems, naming_node, of_other_node};
 
 /// The delay of a cluster that sets none.
 pub const DELAY_DEFAULT: Duration = Duration::from_secs(60);
@@ -93,8 +91,21 @@ impl Alerter {
         now: Time,
     ) -> Due {
         let mut present: BTreeMap<String, Vec<String>> = BTreeMap::new();
-        for Problem { key, message } in problems {
-            present.entry(key).or_default().push(message);
+        for problem in problems {
+            // An alert is not resolved just because a later problem explains it.
+            for consequence in &problem.consequences {
+                if consequence.key != problem.key && alerts.firing.contains_key(&consequence.key) {
+                    present
+                        .entry(consequence.key.clone())
+                        .or_default()
+                        .push(consequence.message.clone());
+                }
+            }
+
+            let consequences = problem.consequence_lines();
+            let lines = present.entry(problem.key).or_default();
+            lines.push(problem.message);
+            lines.extend(consequences);
         }
         let events: BTreeMap<String, Vec<String>> =
             present.extract_if(.., |key, _| is_event(key)).collect();
@@ -253,12 +264,8 @@ fn compose_events(
     (!text.is_empty()).then_some(Message { text, firing })
 }
 
-/// Reports failed deliveries, and the causes of alerts that `status` would not show otherwise.
-pub(crate) fn check(store: &Store, now: WallTime, findings: &mut Findings) {
-    findings
-        .notes
-        .extend(crash_loops(store, now).map(|problem| problem.message));
-
+/// Reports failed deliveries.
+pub(crate) fn check(store: &Store, findings: &mut Findings) {
     let Some(alerts) = store.alerts() else { return };
     for (flag, error) in [
         ("--alert-webhook", &alerts.webhook_error),
@@ -287,10 +294,8 @@ mod tests {
             if "X:V".contains(state) {
                 alerter = Alerter::default();
             }
-            let problem = Problem {
-                key: if "vV".contains(state) { EVENT } else { "a" }.to_owned(),
-                message: format!("down for {second} s"),
-            };
+            let key = if "vV".contains(state) { EVENT } else { "a" };
+            let problem = Problem::new(key, format!("down for {second} s"));
             let due = alerter.observe(
                 Vec::from_iter("xX!vV".contains(state).then_some(problem)),
                 &mut alerts,
@@ -337,11 +342,35 @@ mod tests {
     }
 
     #[test]
-    fn many_long_problems_are_sent_in_bounded_messages() {
-        let problem = |number: usize| Problem {
-            key: number.to_string(),
-            message: "ü\n".repeat(300),
+    fn a_problem_is_sent_with_its_consequences_and_resolves_none_of_them() {
+        let service = Problem::new("service/a", "service a is down");
+        let node = Problem {
+            consequences: vec![service.clone()],
+            ..Problem::new("node/2", "node n2 is down")
         };
+
+        let (mut alerter, mut alerts) = (Alerter::default(), Alerts::default());
+        let mut sent = String::new();
+        for second in 0..20 {
+            let problem = if second < 5 { &service } else { &node };
+            let now = Time(second * 1000);
+            if let Some(message) = alerter
+                .observe(vec![problem.clone()], &mut alerts, DELAY, now)
+                .message
+            {
+                sent += &message.text;
+                alerter.handle_delivery(message, Ok(()), &mut alerts, now);
+            }
+        }
+        assert_eq!(
+            sent,
+            "PROBLEM: service a is down\nPROBLEM: node n2 is down; service a is down\n"
+        );
+    }
+
+    #[test]
+    fn many_long_problems_are_sent_in_bounded_messages() {
+        let problem = |number: usize| Problem::new(number.to_string(), "ü\n".repeat(300));
         let mut alerter = Alerter::default();
         let mut alerts = Alerts::default();
         let mut lines = 0;

@@ -1,5 +1,6 @@
 //! The findings of `shoal status`. Problems make it fail and are sent to the webhook; notes do neither.
 
+use shoal_protocol::NodeId;
 pub use shoal_protocol::status::Problem;
 
 /// Key prefix of problems that only the affected node knows of, such as its full disk.
@@ -23,10 +24,7 @@ pub struct Findings {
 impl Findings {
     /// Adds a problem.
     pub fn problem(&mut self, key: impl Into<String>, message: impl Into<String>) {
-        self.problems.push(Problem {
-            key: key.into(),
-            message: message.into(),
-        });
+        self.problems.push(Problem::new(key, message));
     }
 
     /// Adds problems of one kind that only this node knows of.
@@ -40,6 +38,11 @@ impl Findings {
     pub fn note(&mut self, message: impl Into<String>) {
         self.notes.push(message.into());
     }
+}
+
+/// Returns the keys of the problems that a node is down or cannot run tasks.
+pub fn keys_of_node(node: NodeId) -> [String; 2] {
+    [Problem::NODE, Problem::UNFIT].map(|prefix| format!("{prefix}{node}"))
 }
 
 /// Returns a text, which a task or another node may have written, as one line of limited length.

@@ -8,14 +8,13 @@ use futures::future::join_all;
 use hyper::Request;
 use hyper::header::HOST;
 use shoal_api::snapshot::NodeState;
-use shoal_api::snapshot::status::QUORUM;
-use shoal_api::{ProxyBackend, SnapshotBackend, SnapshotQuery, SystemBackend};
+use shoal_api::{ProxyBackend, SnapshotBackend, SystemBackend, ungrouped_status};
 use shoal_control::core::Control;
 use shoal_control::scheduling::releases;
-use shoal_control::status::alerts::{LocalProblems, crash_loops, naming_node};
+use shoal_control::status::alerts::{LocalProblems, naming_node};
 use shoal_control::status::findings::{LOCAL, Problem};
+use shoal_control::status::problems::by_cause;
 use shoal_control::storage::volumes::health::recent_promotions;
-use shoal_protocol::status::UnderReplicatedService;
 use shoal_protocol::value::Alerts;
 use shoal_protocol::{NodeId, Now};
 
@@ -26,9 +25,6 @@ use crate::runtime::command::LoopHandle;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 const RESPONSE_BYTES_MAX: usize = 256 * 1024;
 
-/// How long the states of two nodes must differ to count as a problem. They differ briefly after each change.
-const DIVERGENCE_MIN: Duration = Duration::from_secs(30);
-
 /// Returns all problems; `None` if this node has left its cluster or lost the quorum.
 pub(super) async fn of_cluster(
     event_loop: &LoopHandle,
@@ -36,7 +32,10 @@ pub(super) async fn of_cluster(
     local: &mut LocalProblems,
     alerts: &Alerts,
 ) -> Option<Vec<Problem>> {
-    let status = backend.status().await.ok().filter(|status| status.quorum)?;
+    let status = ungrouped_status(backend)
+        .await
+        .ok()
+        .filter(|status| status.quorum)?;
     let me: NodeId = status.node.parse().ok()?;
     let hostnames: BTreeMap<NodeId, &str> = status
         .nodes
@@ -54,15 +53,8 @@ pub(super) async fn of_cluster(
         .map(|problem| naming_node(problem, hostname))
         .collect();
 
-    let query = SnapshotQuery {
-        under_replicated_at: Some(backend.now()),
-        ..SnapshotQuery::default()
-    };
-    let under_replicated = backend.snapshot(query).await.ok()?.under_replicated;
-    problems.extend(under_replicated.iter().map(of_service));
-
-    let history = event_loop.read_control(|control, now| Some(of_history(control?, now)));
-    problems.extend(history.await.ok()??);
+    let events = event_loop.read_control(|control, now| Some(events(control?, now)));
+    problems.extend(events.await.ok()??);
 
     let others = status
         .nodes
@@ -80,7 +72,7 @@ pub(super) async fn of_cluster(
 
     local.record(me, hostname, &status.problems);
     problems.extend(local.all(alerts, |node| hostnames.contains_key(&node)));
-    Some(problems)
+    Some(by_cause(problems))
 }
 
 /// Returns the problem of a lost quorum. It names this node, which may be the one that is cut off.
@@ -92,43 +84,17 @@ pub(super) async fn of_quorum(backend: &NodeBackend) -> Vec<Problem> {
         .unwrap_or_default();
     let hostname = backend.node_status().hostname;
 
-    let lost = problems.into_iter().filter(|problem| problem.key == QUORUM);
-    lost.map(|Problem { key, message }| Problem {
-        key,
-        message: format!("on {hostname}: {message}"),
-    })
-    .collect()
+    let lost = problems
+        .into_iter()
+        .filter(|problem| problem.key == Problem::QUORUM);
+    lost.map(|problem| Problem::new(problem.key, format!("on {hostname}: {}", problem.message)))
+        .collect()
 }
 
-fn of_service(
-    UnderReplicatedService {
-        id,
-        name,
-        running,
-        desired,
-        reason,
-    }: &UnderReplicatedService,
-) -> Problem {
-    Problem {
-        key: format!("service/{id}"),
-        message: format!("service {name} runs {running} of {desired} tasks: {reason}"),
-    }
-}
-
-/// Returns the problems that a single snapshot of the cluster may miss.
-fn of_history(control: &Control, now: Now) -> Vec<Problem> {
-    let mut problems: Vec<Problem> = crash_loops(control.store(), now.wall).collect();
-    problems.extend(recent_promotions(control.store(), now.wall));
-    problems.extend(releases::recent_failures(control.store(), now.wall));
-
-    if control.diverged_for(now.time) >= DIVERGENCE_MIN {
-        problems.push(Problem {
-            key: "replication".to_owned(),
-            message: "the nodes are not in sync; 'shoal status' shows whose digest differs"
-                .to_owned(),
-        });
-    }
-    problems
+fn events(control: &Control, now: Now) -> Vec<Problem> {
+    let mut events = Vec::from_iter(recent_promotions(control.store(), now.wall));
+    events.extend(releases::recent_failures(control.store(), now.wall));
+    events
 }
 
 /// Asks another node for its problems. Returns `None` if that fails or times out.

@@ -1,6 +1,7 @@
 //! Builds the report of `shoal status` from the state of the decisions.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use shoal_api::snapshot::status::{LeaseFacts, LinkFacts, NodeFacts, StatusFacts, with_findings};
 use shoal_control::core::Control;
@@ -18,6 +19,9 @@ use shoal_protocol::{NodeId, Now, WallTime};
 
 use crate::runtime::node_state::{live_holder, node_state};
 use crate::transport::PeerInfo;
+
+/// How long the states of two nodes must differ to count as a problem. They differ briefly after each change.
+const DIVERGENCE_MIN: Duration = Duration::from_secs(30);
 
 pub(super) fn link_facts(
     control: &Control,
@@ -95,6 +99,11 @@ pub(super) fn with_cluster_checks(
     control.check_services(now, &mut findings);
     if let Some(message) = control.overdue_rotation(now.time) {
         findings.problem("key-rotation", message);
+    }
+    if control.diverged_for(now.time) >= DIVERGENCE_MIN {
+        let message =
+            "the nodes are not in sync; 'shoal status --verbose' shows whose digest differs";
+        findings.problem("replication", message);
     }
     paths::notes::check(store, |node| nodes.reachability(node), &mut findings);
 

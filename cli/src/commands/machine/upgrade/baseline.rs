@@ -9,7 +9,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 use shoal_protocol::docker_api::{Created, File, FileBody};
-use shoal_protocol::status::StatusReport;
+use shoal_protocol::status::{Problem, StatusReport};
 
 use crate::client::{Client, decode};
 use crate::error::CliError;
@@ -34,14 +34,14 @@ pub(super) struct Baseline {
 impl Baseline {
     pub(super) fn new(status: &StatusReport, node: &str) -> Self {
         let ready = status.nodes.iter().filter(|node| node.state == "ready");
-        let keys = status.problems.iter().map(|problem| problem.key.clone());
+        let problems = status.problems.iter().flat_map(Problem::with_consequences);
 
         Self {
             node: node.to_owned(),
             quorum: status.quorum,
             agree: status.agree,
             ready_nodes: ready.map(|node| node.id.clone()).collect(),
-            problems: keys.collect(),
+            problems: problems.map(|problem| problem.key.clone()).collect(),
             lacking_services: status
                 .services
                 .iter()
@@ -66,20 +66,23 @@ impl Baseline {
         if self.agree && !now.agree {
             return Some("the nodes are not in sync".to_owned());
         }
-        if let Some(new) = now
-            .problems
-            .iter()
-            .find(|problem| !self.problems.contains(&problem.key))
-        {
-            return Some(new.message.clone());
-        }
 
         let mut services = now.services.iter();
-        let service = services.find(|service| !self.lacking_services.contains(&service.name))?;
-        Some(format!(
-            "service {} lacks tasks: {}",
-            service.name, service.reason
-        ))
+        if let Some(service) =
+            services.find(|service| !self.lacking_services.contains(&service.name))
+        {
+            return Some(format!(
+                "service {} lacks tasks: {}",
+                service.name, service.reason
+            ));
+        }
+
+        // The previous release does not list the services that lack tasks as problems, nor those that keep crashing.
+        let mut problems = now.problems.iter().flat_map(Problem::with_consequences);
+        let new = problems.find(|problem| {
+            !problem.key.starts_with(Problem::SERVICE) && !self.problems.contains(&problem.key)
+        })?;
+        Some(new.message.clone())
     }
 
     /// Returns the baseline that an interrupted upgrade has stored.

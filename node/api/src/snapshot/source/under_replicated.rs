@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use shoal_control::status::findings::keys_of_node;
 use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::{ModeKind, ServiceSpec};
 use shoal_protocol::status::UnderReplicatedService;
@@ -48,9 +49,37 @@ impl Source<'_> {
                 running: counts.running,
                 desired: counts.desired,
                 reason,
+                causes: self.possible_causes(id, spec, &up),
             });
         }
         services
+    }
+
+    /// Returns the keys of the problems that would explain the missing tasks of a service: those of the nodes that have or
+    /// had these tasks, or that have its volumes.
+    fn possible_causes(
+        &self,
+        id: ServiceId,
+        spec: &ServiceSpec,
+        up: &BTreeSet<NodeId>,
+    ) -> Vec<String> {
+        let lacking = self.store.slots(id).filter(|(_, slot)| {
+            let mut current = slot.current();
+            current.all(|task| self.state_of(task, up) != TaskState::Running)
+        });
+        // A task that has a node has not lost it, whatever has happened to its predecessors.
+        let nodes = lacking.filter_map(|(_, slot)| slot.tasks.iter().find_map(|task| task.node));
+        let mut keys = Vec::from_iter(
+            BTreeSet::from_iter(nodes)
+                .into_iter()
+                .flat_map(keys_of_node),
+        );
+
+        let records = spec
+            .common_mounts()
+            .filter_map(|mount| self.store.volume(&mount.source));
+        keys.extend(records.flat_map(|record| keys_of_node(record.primary)));
+        keys
     }
 
     /// Returns the health of each service, for metrics.
@@ -160,7 +189,13 @@ impl Source<'_> {
                 TaskState::Running | TaskState::Complete
             )
         });
-        if has_healthy_task || (!is_desired && spec.mode.is_job()) {
+        // A worker may take minutes to finish its job, while its successor is ready to start.
+        let is_finishing = self.state_of(newest, up) == TaskState::Ready
+            && slot
+                .tasks
+                .get(1)
+                .is_some_and(|previous| self.state_of(previous, up) == TaskState::Running);
+        if has_healthy_task || is_finishing || (!is_desired && spec.mode.is_job()) {
             return None;
         }
 
@@ -465,6 +500,15 @@ mod tests {
                     (false, "", Some((Shutdown, 90, ""))),
                 ]],
                 Some((0, 1, "web.1: preparing on n1 for 90 s")),
+            ),
+            (
+                "its predecessor finishes a job",
+                one,
+                &[&[
+                    (true, "", Some((TaskState::Ready, 90, ""))),
+                    (false, "", Some((Running, 900, ""))),
+                ]],
+                None,
             ),
             (
                 "it is about to end",

@@ -89,7 +89,7 @@ impl Control {
             || planner::cluster(self.store(), &self.nodes),
             findings,
         );
-        alerts::check(self.store(), now.wall, findings);
+        alerts::check(self.store(), findings);
     }
 
     /// Requests the steps that are due, if this node holds the catalog lease.

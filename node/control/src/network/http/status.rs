@@ -21,7 +21,7 @@ use super::declared::{
 use super::table::{Upstream, with_upstreams};
 use crate::membership::view::Health;
 use crate::state::store::Store;
-use crate::status::findings::{Findings, one_line};
+use crate::status::findings::{Findings, Problem, one_line};
 
 /// Upper bound on the names that `shoal status` warns about. `shoal route ls` lists all of them.
 const WARNINGS_MAX: usize = 32;
@@ -75,10 +75,20 @@ pub fn check(
             .find_map(|port| of_ports.get(port).cloned());
         let problem = of_port
             .or_else(|| missing_job.clone().filter(|_| options.tls.uses_dns()))
-            .or_else(|| certificate_problem(site?, certificate, &usage, store, now))
-            .or_else(|| task_problem(&upstream, &failing, store));
+            .or_else(|| certificate_problem(site?, certificate, &usage, store, now));
+        let (problem, causes) = match problem {
+            Some(problem) => (Some(problem), Vec::new()),
+            None => match task_problem(&upstream, &failing, store) {
+                Some(problem) => (Some(problem), keys_of_stack(service, store)),
+                None => (None, Vec::new()),
+            },
+        };
         if let Some(problem) = &problem {
-            warnings.insert(host, problem.clone());
+            let problem = Problem::new(
+                format!("{}{host}", Problem::ROUTE),
+                format!("route {host}: {problem}"),
+            );
+            warnings.insert(host, problem.about(host).caused_by(causes));
         }
 
         statuses.push(RouteStatus {
@@ -103,10 +113,20 @@ pub fn check(
         });
     }
 
-    for (host, problem) in warnings.into_iter().take(WARNINGS_MAX) {
-        findings.problem(format!("route/{host}"), format!("route {host}: {problem}"));
-    }
+    findings
+        .problems
+        .extend(warnings.into_values().take(WARNINGS_MAX));
     statuses
+}
+
+/// Returns the keys of the problems that would explain a failing site: those of its service, and of the others in its stack.
+fn keys_of_stack(service: ServiceId, store: &Store) -> Vec<String> {
+    let stack = store.service_spec(service).and_then(ServiceSpec::stack);
+    let others = store
+        .services()
+        .filter(|(_, _, spec)| stack.is_some() && spec.stack() == stack);
+    let ids = [service].into_iter().chain(others.map(|(id, ..)| id));
+    ids.map(|id| format!("{}{id}", Problem::SERVICE)).collect()
 }
 
 /// The tasks that do not respond to a live ingress node, each with one such node and the cause.

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use shoal_protocol::NodeId;
 use shoal_protocol::value::Alerts;
 
-use crate::status::findings::{LOCAL, Problem, one_line};
+use crate::status::findings::{LOCAL, Problem, keys_of_node, one_line};
 
 /// Number of nodes that are polled round-robin in one round. Up to as many nodes with problems are polled in addition.
 const NODES_PER_ROUND: usize = 8;
@@ -41,18 +41,8 @@ impl LocalProblems {
 
     /// Records the problems in a node's own `status`.
     pub fn record(&mut self, node: NodeId, hostname: &str, problems: &[Problem]) {
-        let local = problems
-            .iter()
-            .filter(|problem| problem.key.len() <= KEY_BYTES_MAX)
-            .filter_map(|problem| {
-                let key = format!("{LOCAL}{node}/{}", problem.key.strip_prefix(LOCAL)?);
-                Some(Problem {
-                    key,
-                    message: one_line(&format!("on {hostname}: {}", problem.message)),
-                })
-            });
         self.responses
-            .insert(node, local.take(PROBLEMS_MAX).collect());
+            .insert(node, of_other_node(node, hostname, problems));
     }
 
     /// Returns the problems of all nodes. The alerts of a member that has not responded stay unchanged.
@@ -64,14 +54,24 @@ impl LocalProblems {
                 && is_member(node)
                 && !self.responses.contains_key(&node)
             {
-                problems.push(Problem {
-                    key: key.clone(),
-                    message: message.clone(),
-                });
+                problems.push(Problem::new(key, message));
             }
         }
         problems
     }
+}
+
+/// Returns the local problems among those that a node has found, each with that node in its key and its message.
+pub fn of_other_node(node: NodeId, hostname: &str, problems: &[Problem]) -> Vec<Problem> {
+    let local = problems
+        .iter()
+        .filter(|problem| problem.key.len() <= KEY_BYTES_MAX)
+        .filter_map(|problem| {
+            let key = format!("{LOCAL}{node}/{}", problem.key.strip_prefix(LOCAL)?);
+            let message = one_line(&format!("on {hostname}: {}", problem.message));
+            Some(Problem::new(key, message).caused_by(keys_of_node(node)))
+        });
+    local.take(PROBLEMS_MAX).collect()
 }
 
 /// Returns the node in the key of a local problem.
@@ -83,10 +83,10 @@ fn node_of(key: &str) -> Option<NodeId> {
 /// Replaces "this node" in a problem by the node's host name, for readers who do not know which node was polled.
 pub fn naming_node(problem: &Problem, hostname: &str) -> Problem {
     Problem {
-        key: problem.key.clone(),
         message: problem
             .message
             .replace("this node", &format!("node {hostname}")),
+        ..problem.clone()
     }
 }
 
@@ -108,26 +108,18 @@ mod tests {
 
     #[test]
     fn only_an_answer_or_the_removal_of_a_node_resolves_its_problems() {
-        let problem = |key: &str| Problem {
-            key: key.to_owned(),
-            message: "full".to_owned(),
-        };
+        let problem = |key: &str| Problem::new(key, "full");
         let mut local = LocalProblems::default();
         local.record(NodeId(2), "n2", &[problem("local/disk"), problem("quorum")]);
         let found = local.all(&Alerts::default(), |_| true);
-        assert_eq!(
-            found,
-            [Problem {
-                key: format!("local/{}/disk", NodeId(2)),
-                message: "on n2: full".to_owned()
-            }]
-        );
+        let want = Problem::new(format!("local/{}/disk", NodeId(2)), "on n2: full");
+        assert_eq!(found, [want.clone().caused_by(keys_of_node(NodeId(2)))]);
         let alerts = Alerts {
             firing: [(found[0].key.clone(), found[0].message.clone())].into(),
             ..Alerts::default()
         };
         let mut successor = LocalProblems::default();
-        assert_eq!(successor.all(&alerts, |_| true), found);
+        assert_eq!(successor.all(&alerts, |_| true), [want]);
         assert_eq!(successor.all(&alerts, |_| false), []);
         successor.record(NodeId(2), "n2", &[]);
         assert_eq!(successor.all(&alerts, |_| true), []);

@@ -16,7 +16,7 @@ use super::{
     volume_names,
 };
 use crate::state::store::Store;
-use crate::status::findings::{EVENT, Findings, Problem, one_line};
+use crate::status::findings::{EVENT, Findings, Problem, keys_of_node, one_line};
 use crate::storage::data::is_unwritten;
 use crate::storage::data::usage::Usage;
 
@@ -33,21 +33,45 @@ pub fn check(facts: Facts<'_>, now: WallTime, findings: &mut Findings) -> Vec<St
     super::capacity::check(store, findings);
 
     let mut all: Vec<StandbyStatus> = Vec::new();
+    let mut by_witness: BTreeMap<NodeId, Vec<String>> = BTreeMap::new();
     for group in Group::promoted_together(store) {
         check_ambiguous_names(store, &group, findings);
-        findings.notes.extend(witness_note(facts, &group));
+        if let Some(witness) = sole_witness(facts, &group) {
+            by_witness
+                .entry(witness)
+                .or_default()
+                .extend(group.service_names());
+        }
 
         let obstacle = readiness::warning(facts, &group, now);
         for record in group.records(store) {
             let status = standby_status(facts, &group, record, obstacle.as_ref(), now);
             if !status.problem.is_empty() {
-                findings.problem(format!("standby/{}", record.name), &status.problem);
+                // The loss of another voter can be the obstacle.
+                let down = store
+                    .listed()
+                    .filter(|node| obstacle.is_some() && facts.is_down(*node));
+                let nodes = [record.primary]
+                    .into_iter()
+                    .chain(record.standby)
+                    .chain(down);
+
+                let problem = Problem::new(format!("standby/{}", record.name), &status.problem);
+                findings.problems.push(
+                    problem
+                        .about(&record.name)
+                        .caused_by(nodes.flat_map(keys_of_node)),
+                );
             }
             all.push(status);
         }
     }
     all.sort_by(|one, other| one.volume.cmp(&other.volume));
 
+    let witness_notes = by_witness
+        .iter()
+        .map(|(witness, services)| witness_note(store, *witness, services));
+    findings.notes.extend(witness_notes);
     let promotions = recent_promotions(store, now).map(|event| event.message);
     findings.notes.extend(promotions.take(LISTED_MAX));
     findings.notes.extend(set_aside_note(store));
@@ -156,10 +180,8 @@ pub fn recent_promotions(store: &Store, now: WallTime) -> impl Iterator<Item = P
         if now.since(promoted.at) >= PROMOTION_SHOWN {
             return None;
         }
-        Some(Problem {
-            key: format!("{EVENT}promotion/{}/{}", record.name, promoted.at.0),
-            message: promoted.summary.clone(),
-        })
+        let key = format!("{EVENT}promotion/{}/{}", record.name, promoted.at.0);
+        Some(Problem::new(key, &promoted.summary))
     })
 }
 
@@ -209,24 +231,24 @@ fn left_over_note(store: &Store) -> Option<String> {
     ))
 }
 
-/// Warns that losing the standby would stop the services, because their primary would lose the quorum with it.
-fn witness_note(facts: Facts<'_>, group: &Group<'_>) -> Option<String> {
+/// Returns the standby of a group if its loss would stop the services, because their primary would lose the quorum with it.
+fn sole_witness(facts: Facts<'_>, group: &Group<'_>) -> Option<NodeId> {
     let record = *group.records(facts.store).first()?;
     let witness = record.fence?.witness;
-    if witness == record.primary || readiness::keeps_quorum(facts, witness) {
-        return None;
-    }
+    (witness != record.primary && !readiness::keeps_quorum(facts, witness)).then_some(witness)
+}
 
-    let remedy = if readiness::is_only_voter(facts.store, witness) {
+fn witness_note(store: &Store, witness: NodeId, services: &[String]) -> String {
+    let remedy = if readiness::is_only_voter(store, witness) {
         "have three managers, or use --on-node-loss wait"
     } else {
         "bring back the manager that is down"
     };
-    Some(format!(
+    format!(
         "{} would be stopped by the loss of node {}, which has both the standby copy and the quorum; {remedy}",
-        group.service_names().join(", "),
-        facts.store.hostname_or_id(witness)
-    ))
+        list(services.iter().map(String::as_str).collect()),
+        store.hostname_or_id(witness)
+    )
 }
 
 /// Adds a problem for each volume without a standby that a service needs and cannot use.
@@ -246,7 +268,10 @@ fn check_volumes_without_standby(facts: Facts<'_>, findings: &mut Findings) {
             && !has_standby
             && let Some(problem) = outage(facts, record)
         {
-            findings.problem(format!("volume/{name}"), problem);
+            let problem = Problem::new(format!("volume/{name}"), problem).about(name);
+            findings
+                .problems
+                .push(problem.caused_by(keys_of_node(record.primary)));
         }
     }
 }
@@ -307,6 +332,10 @@ fn failure(facts: Facts<'_>, record: &VolumeRecord) -> Option<String> {
         .find(|node| facts.is_down(*node))
     {
         return Some(format!("node {} is down", facts.store.hostname_or_id(down)));
+    }
+
+    if !facts.is_up(node) {
+        return Some(format!("its standby {hostname} does not respond"));
     }
 
     let error = &report(facts.store, node, &record.name)?.error;

@@ -13,7 +13,7 @@ const FAILURES_MIN: usize = 3;
 const WINDOW: Duration = Duration::from_mins(15);
 
 /// Returns a problem for each service that has a slot in a crash loop.
-pub fn crash_loops(store: &Store, now: WallTime) -> impl Iterator<Item = Problem> {
+pub fn problems(store: &Store, now: WallTime) -> impl Iterator<Item = Problem> {
     store.services().filter_map(move |(id, _, spec)| {
         let failed = store
             .slots(id)
@@ -23,10 +23,7 @@ pub fn crash_loops(store: &Store, now: WallTime) -> impl Iterator<Item = Problem
             spec.name,
             one_line(&failed.note)
         );
-        Some(Problem {
-            key: format!("service/{id}"),
-            message,
-        })
+        Some(Problem::new(format!("{}{id}", Problem::SERVICE), message).about(&spec.name))
     })
 }
 

@@ -45,10 +45,11 @@ run_quick() {
 
 # The levels and shards.
 
-part lints 'formatters, shellcheck, ruff and clippy'
+part lints 'formatters, shellcheck, ruff, Biome, tsc and clippy'
 run_lints() {
   need shellcheck shellcheck
   need_ruff
+  need_page_tools
   check_style
   stage clippy cargo clippy --workspace --all-targets --features shoal-sim/long -- --deny warnings
 }

@@ -5,6 +5,8 @@
 
 RUFF=ruff==0.17.8
 CARGO_DENY_VERSION=0.19.0
+BIOME=@biomejs/biome@2.6.13
+TYPESCRIPT=typescript@7.1.2
 LAST_RELEASE=22c19f4
 
 need_ruff() {
@@ -14,6 +16,19 @@ need_ruff() {
     loudly "installing $RUFF from PyPI into target/tools"
     python3 -m venv "$venv"
     "$venv/bin/pip" install --quiet --disable-pip-version-check "$RUFF"
+  fi
+}
+
+# Prints the directory of the tools that check the script of the web page.
+page_tools() {
+  echo "$PWD/target/tools/${BIOME##*/}-$TYPESCRIPT"
+}
+
+need_page_tools() {
+  if [ ! -x "$(page_tools)/node_modules/.bin/tsc" ]; then
+    need npm npm
+    loudly "installing $BIOME and $TYPESCRIPT from npm into target/tools"
+    npm install --silent --no-audit --no-fund --prefix "$(page_tools)" "$BIOME" "$TYPESCRIPT"
   fi
 }
 

@@ -29,7 +29,7 @@ skip() {
 
 # Runs the checks that take seconds. Those whose tool is missing are skipped.
 check_style() {
-  local ruff=target/tools/$RUFF/bin/ruff scripts
+  local ruff=target/tools/$RUFF/bin/ruff page=node/api/src/shoal/page/page.js scripts tools
   stage rustfmt cargo fmt --all --check
   stage 'rustfmt of the fuzz targets' rustfmt --edition 2024 --check tests/fuzz/src/bin/*.rs
   if command -v shellcheck >/dev/null; then
@@ -43,6 +43,13 @@ check_style() {
     stage 'ruff check' "$ruff" check --quiet
   else
     skip "ruff: 'scripts/test lints' installs it"
+  fi
+  tools=$(page_tools)/node_modules/.bin
+  if [ -x "$tools/tsc" ]; then
+    stage biome "$tools/biome" ci --error-on-warnings --indent-style=space --line-width=120 "$page"
+    stage tsc "$tools/tsc" --noEmit --allowJs --checkJs --strict --target esnext "$page"
+  else
+    skip "Biome and tsc: 'scripts/test lints' installs them"
   fi
 }
 

@@ -9,7 +9,7 @@ use std::process::Stdio;
 use futures::{TryStreamExt, stream};
 use http_body_util::{Either, Full};
 use hyper::body::{Bytes, Incoming};
-use hyper::header::{CONTENT_TYPE, HOST, HeaderValue};
+use hyper::header::{CONTENT_TYPE, HOST, HeaderValue, REFRESH};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
@@ -30,6 +30,9 @@ const OPENER: &str = if cfg!(target_os = "macos") {
 } else {
     "xdg-open"
 };
+
+/// The time after which a browser asks again for a page that the node has not delivered.
+const RETRY_SECONDS: &str = "2";
 
 /// Flags of `web`.
 #[derive(Debug, clap::Args)]
@@ -99,7 +102,14 @@ async fn respond(client: &Client, request: Request<Incoming>) -> Result<Response
 
     Ok(match client.get_response(path).await {
         Ok(response) => response.map(Either::Left),
-        Err(error) => text(StatusCode::BAD_GATEWAY, error.to_string()),
+        Err(error) => {
+            // A page that was reloaded has no script to try again.
+            let mut response = text(StatusCode::BAD_GATEWAY, error.to_string());
+            response
+                .headers_mut()
+                .insert(REFRESH, HeaderValue::from_static(RETRY_SECONDS));
+            response
+        }
     })
 }
 

@@ -17,17 +17,24 @@ use futures::TryStreamExt;
 use sha2::{Digest, Sha256};
 use tokio::sync::Mutex;
 
-use self::contents::{Contents, TASKS_MAX};
+use self::contents::Contents;
 use self::html::Html;
+use self::tasks::TASKS_MAX;
+use super::status;
 use crate::server::frames;
 use crate::snapshot::{Selector, SnapshotQuery, TaskSelector};
 use crate::{Api, ApiError, logs};
 
+mod cells;
 mod contents;
+mod events;
 mod html;
+mod nodes;
 mod releases;
 mod routes;
+mod services;
 mod standby;
+mod tasks;
 mod usage;
 
 /// How long rendered contents are reused. The node renders them at most once in this time, for any number of browsers.
@@ -83,9 +90,10 @@ pub(crate) async fn show(State(api): State<Api>) -> Response {
         .text(&rendered.title)
         .markup("</title><style>")
         .markup(STYLE)
-        .markup("</style></head><body><header><h1>shoal</h1><span class=\"quiet\">as seen by ")
+        .markup("</style></head><body><p id=\"lost\" class=\"notice\" role=\"alert\"></p>")
+        .markup("<header><h1>shoal</h1><span class=\"quiet\">as seen by ")
         .text(&rendered.title)
-        .markup("</span><span id=\"lost\" class=\"bad\" role=\"status\"></span></header><main>");
+        .markup("</span></header><main>");
 
     let page = page.into_text()
         + &rendered.contents
@@ -185,8 +193,8 @@ async fn read_contents(api: &Api) -> Result<Contents, ApiError> {
     };
 
     Ok(Contents {
+        status: status::report(api, true).await?,
         snapshot: api.backend.snapshot(selection).await?,
-        status: api.backend.status().await?,
         events: api.backend.events().subscribe().history,
         usage: usage::latest(api),
         now: api.backend.now(),

@@ -44,7 +44,7 @@ async fn the_page_shows_the_cluster() {
     assert_eq!(parts.headers["content-type"], "text/html; charset=utf-8");
     for want in [
         "<title>n1</title>",
-        "is down</li>",
+        "is down<ul>",
         "1 of 2</dd>",
         "manager, leader",
         "10.77.0.1:2377",
@@ -61,16 +61,15 @@ async fn the_page_shows_the_cluster() {
     ] {
         assert!(text.contains(want), "{want}: {text}");
     }
-    // Tasks that do not run are listed first.
     let place = |name: &str| text.find(&format!(">{name}<")).unwrap();
     assert!(
-        place("web.2") < place("web.1") && place("web.3") < place("web.1"),
+        place("web.1") < place("web.2") && place("web.2") < place("web.3"),
         "{text}"
     );
     assert!(place("web") < place("Leases"), "{text}");
     let (_, contents) = page(&server, "/v1.41/shoal/page").await;
     assert!(
-        contents.starts_with("<ul class=\"warnings\">") && text.contains(&contents),
+        contents.starts_with("<ul class=\"problems\"") && text.contains(&contents),
         "{contents}"
     );
     let (status, body) = server.send(Method::HEAD, "/", "").await;
@@ -199,8 +198,29 @@ async fn the_page_is_bounded() {
             );
         }
     }
+    // By its name, this service would be left out.
+    {
+        let mut store = fake.store.lock();
+        service(
+            &mut store,
+            ServiceId(1099),
+            &SPEC.replace("\"web\"", "\"zebra\""),
+            1,
+        );
+        slot(
+            &mut store,
+            ServiceId(1099),
+            1,
+            Some(OTHER),
+            Some(TaskState::Failed),
+        );
+    }
     let server = Server::start(fake);
     let (_, text) = page(&server, "/").await;
+    assert!(
+        between(&text, "<h2>Services", "</section>").contains("\">zebra<"),
+        "{text}"
+    );
     for want in [
         "and 802 more: <code>shoal node ls",
         "and 801 more: <code>shoal service ls",
@@ -208,7 +228,7 @@ async fn the_page_is_bounded() {
     ] {
         assert!(text.contains(want), "{want}");
     }
-    assert!(text.contains("<h2>Tasks<small>1003</small>") && text.contains(">1002</dd>"));
+    assert!(text.contains("<h2>Tasks<small>1003</small>") && text.contains(">1001</dd>"));
     assert!(text.len() < 1 << 20, "{} bytes", text.len());
     let place = |name: &str| text.find(&format!("\">{name}<")).unwrap();
     assert!(

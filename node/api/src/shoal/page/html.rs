@@ -4,6 +4,8 @@ use std::fmt::{Display, Write};
 
 /// Upper bound on the characters of one text; longer ones are truncated and end with an ellipsis.
 const TEXT_CHARS_MAX: usize = 200;
+/// The same for an error or a problem, whose cause is often at its end.
+const MESSAGE_CHARS_MAX: usize = 1500;
 
 /// A fragment of a page.
 #[derive(Debug, Default)]
@@ -18,9 +20,31 @@ impl Html {
 
     /// Appends a text, escaped so that it is also safe inside a quoted attribute.
     pub(super) fn text(&mut self, text: impl Display) -> &mut Self {
+        self.escaped(text, TEXT_CHARS_MAX)
+    }
+
+    /// The same for an error or a problem.
+    pub(super) fn message(&mut self, text: impl Display) -> &mut Self {
+        self.escaped(text, MESSAGE_CHARS_MAX)
+    }
+
+    /// Opens a section and its heading. The page's script recognises an element by its key, and keeps it in a refresh.
+    pub(super) fn section(&mut self, title: &'static str) -> &mut Self {
+        self.markup("<section data-key=\"")
+            .text(title)
+            .markup("\"><h2>")
+            .text(title)
+    }
+
+    /// Opens the row of a table with this key.
+    pub(super) fn row(&mut self, key: impl Display) -> &mut Self {
+        self.markup("<tr data-key=\"").text(key).markup("\">")
+    }
+
+    fn escaped(&mut self, text: impl Display, remaining: usize) -> &mut Self {
         let mut writer = Escaped {
             html: &mut self.0,
-            remaining: TEXT_CHARS_MAX,
+            remaining,
         };
         // Writing to a string cannot fail.
         let _ = write!(writer, "{text}");

@@ -14,7 +14,8 @@ pub(super) fn render(routes: &[RouteStatus]) -> Html {
         return html;
     }
 
-    html.markup("<section><h2>Routes<small>")
+    html.section("Routes")
+        .markup("<small>")
         .text(routes.len())
         .markup("</small></h2><table><thead><tr>");
     html.markup("<th>Name</th><th>Service</th><th class=\"number\">Backends</th><th class=\"wide\">Issuer</th>");
@@ -38,10 +39,10 @@ pub(super) fn render(routes: &[RouteStatus]) -> Html {
 
 fn row(html: &mut Html, route: &RouteStatus) {
     let [name, service, backends, issuer, days, problem] = route.cells();
-    html.markup("<tr><td>").text(name);
+    html.row(&name).markup("<td>").text(&name);
     if !problem.is_empty() {
         html.markup("<small class=\"bad\">")
-            .text(problem)
+            .message(problem)
             .markup("</small>");
     }
 

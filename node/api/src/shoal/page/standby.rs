@@ -11,7 +11,8 @@ pub(super) fn render(copies: &[StandbyStatus]) -> Html {
         return html;
     }
 
-    html.markup("<section><h2>Standby copies<small>")
+    html.section("Standby copies")
+        .markup("<small>")
         .text(copies.len())
         .markup("</small></h2><table><thead><tr>");
     html.markup("<th>Volume</th><th>Node</th><th>Standby</th><th>Age</th></tr></thead><tbody>");
@@ -20,9 +21,10 @@ pub(super) fn render(copies: &[StandbyStatus]) -> Html {
         let class = match (copy.problem.is_empty(), copy.age_seconds) {
             (false, _) => "dot bad",
             (true, None) => "dot busy",
-            (true, Some(_)) => "dot well",
+            (true, Some(_)) => "dot good",
         };
-        html.markup("<tr><td>")
+        html.row(&copy.volume)
+            .markup("<td>")
             .text(&copy.volume)
             .markup("</td><td>")
             .text(&copy.primary)

@@ -486,9 +486,10 @@ fn kill_lease_holder(lab: &Lab, report: &mut Report) -> Result<()> {
     let asked = (1..=3)
         .find(|index| *index != holder)
         .context("no node is left")?;
-    report.run(lab, asked, &["service", "scale", "http=3"])?;
-    let scaled = moment.elapsed().as_secs_f64();
+    // Without --detach, the client would watch the recovered service for five more seconds.
+    report.run(lab, asked, &["service", "scale", "--detach", "http=3"])?;
     wait_healthy(lab, report, 3)?;
+    let scaled = moment.elapsed().as_secs_f64();
 
     let rows = lab.node(asked).shoal().json(&["node", "ls"])?;
     let down = rows

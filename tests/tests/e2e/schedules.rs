@@ -1,5 +1,6 @@
 //! What a cluster does by the clock: jobs, rebalancing and alerts.
 
-pub(crate) mod alerts;
+mod alerts;
 mod jobs;
+mod problems;
 mod rebalance;

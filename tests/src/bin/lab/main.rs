@@ -202,7 +202,7 @@ fn run(args: Args) -> Result<ExitCode> {
         Command::Chaos(flags) if flags.has_own_cluster() => {
             return chaos::run_site(unused(&args.dir)?, &flags).map(exit_code);
         }
-        Command::Chaos(flags) => return chaos::run(Lab::open(&args.dir)?, &flags).map(exit_code),
+        Command::Chaos(flags) => return chaos::run(&Lab::open(&args.dir)?, &flags).map(exit_code),
         Command::Calls(flags) => return calls::run(Lab::open(&args.dir)?, &flags).map(exit_code),
         Command::Rivals(flags) => return rivals::run(Lab::open(&args.dir)?, &flags).map(exit_code),
         Command::Fuzz(flags) => fuzz::run(unused(&args.dir)?, &flags)?,

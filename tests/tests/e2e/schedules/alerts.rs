@@ -1,136 +1,21 @@
 //! Alerts and heartbeats, received by a webhook that the test serves at the switch of its own network.
 
 use std::fs;
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{TcpListener, TcpStream};
-use std::sync::Arc;
+use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
-use parking_lot::Mutex;
+use anyhow::{Result, ensure};
 use shoal_tests::http;
 use shoal_tests::lab::Lab;
-use shoal_tests::lab::network::SHOAL;
 use shoal_tests::shoal::Shoal;
 use shoal_tests::wait::{wait_for, wait_until};
+use shoal_tests::webhook::Webhook;
 
 use crate::services::deploy::laptop::Laptop;
 use crate::{
     START_WAIT, WAIT, catalog_holder, check, formed, formed_with_roles, load_busybox, serve,
 };
 
-/// What the webhook has heard.
-#[derive(Default)]
-struct Heard {
-    lines: Vec<String>,
-    heartbeats: usize,
-    /// While this is set, it takes the connections of messages, which get no answer.
-    unanswered: Option<Vec<TcpStream>>,
-}
-
-pub(crate) struct Webhook(Arc<Mutex<Heard>>);
-
-impl Webhook {
-    /// Starts the server, names it in the cluster's settings, and waits for the first heartbeat.
-    pub(crate) fn serve(lab: &Lab) -> Result<Self> {
-        let bind = || Ok(TcpListener::bind((SHOAL.address(254), 0))?);
-        let listener = http::in_namespace(lab.client_namespace().as_deref(), bind)?;
-        let shoal = lab.node(1).shoal();
-        for name in ["webhook", "heartbeat"] {
-            let file = lab.node(1).dir().join(name);
-            fs::write(
-                &file,
-                format!("http://{}/{name}-token\n", listener.local_addr()?),
-            )?;
-            shoal.ok(&["secret", "create", name, &file.to_string_lossy()])?;
-        }
-        let webhook = Self(Arc::default());
-        let heard = webhook.0.clone();
-        // A sender may be killed in the middle of a request.
-        std::thread::spawn(move || {
-            listener
-                .incoming()
-                .flatten()
-                .for_each(|stream| drop(answer(stream, &heard)))
-        });
-        shoal.ok(&[
-            "swarm",
-            "update",
-            "--alert-webhook=webhook",
-            "--alert-heartbeat=heartbeat",
-            "--alert-delay=5s",
-        ])?;
-        webhook.wait_for_heartbeat()?;
-        Ok(webhook)
-    }
-
-    pub(crate) fn count(&self, word: &str, cause: &str) -> usize {
-        self.0
-            .lock()
-            .lines
-            .iter()
-            .filter(|line| line.starts_with(word) && line.contains(cause))
-            .count()
-    }
-
-    pub(crate) fn wait_for(&self, word: &str, cause: &str) -> Result<()> {
-        wait_until(&format!("the webhook hears {word}: {cause}"), WAIT, || {
-            Ok(self.count(word, cause) > 0)
-        })
-        .map(drop)
-    }
-
-    fn wait_for_heartbeat(&self) -> Result<()> {
-        let before = self.0.lock().heartbeats;
-        wait_until("a heartbeat arrives", WAIT, || {
-            Ok(self.0.lock().heartbeats > before)
-        })
-        .map(drop)
-    }
-
-    /// Waits until all is well, and checks that each cause was reported once and resolved once.
-    fn check_once(&self, causes: &[&str]) -> Result<()> {
-        causes
-            .iter()
-            .try_for_each(|cause| self.wait_for("RESOLVED", cause))?;
-        self.wait_for_heartbeat()?;
-        for cause in causes {
-            let counts = ["PROBLEM", "RESOLVED"].map(|word| self.count(word, cause));
-            ensure!(counts == [1, 1], "{cause}: {counts:?}");
-        }
-        Ok(())
-    }
-}
-
-fn answer(mut stream: TcpStream, heard: &Mutex<Heard>) -> Result<()> {
-    stream.set_read_timeout(Some(START_WAIT))?;
-    let mut reader = BufReader::new(stream.try_clone()?);
-    let head: Vec<String> = reader
-        .by_ref()
-        .lines()
-        .map_while(Result::ok)
-        .take_while(|line| !line.is_empty())
-        .collect();
-    let length = head
-        .iter()
-        .find_map(|line| line.strip_prefix("content-length: "))
-        .unwrap_or("0");
-    let body = std::io::read_to_string(reader.take(length.parse()?))?;
-    let mut heard = heard.lock();
-    if head
-        .first()
-        .context("no request")?
-        .starts_with("GET /heartbeat-token ")
-    {
-        heard.heartbeats += 1;
-    } else if let Some(unanswered) = &mut heard.unanswered {
-        unanswered.push(stream);
-        return Ok(());
-    } else {
-        println!("{body}");
-        heard.lines.extend(body.lines().map(str::to_owned));
-    }
-    Ok(stream.write_all(b"HTTP/1.1 204 No Content\r\n\r\n")?)
-}
+const DELAY: Duration = Duration::from_secs(5);
 
 fn fail_a_run(shoal: &Shoal, image: &str) -> Result<()> {
     let create = [
@@ -160,7 +45,7 @@ fn each_problem_gives_one_message_and_one_all_clear_through_a_change_of_holder()
 fn once_each(lab: &Lab) -> Result<()> {
     const CAUSES: [&str; 3] = ["node n4 is", "the run of job", "flapper"];
     let image = load_busybox(lab)?;
-    let webhook = Webhook::serve(lab)?;
+    let webhook = Webhook::serve(lab, DELAY)?;
     let shoal = lab.node(1).shoal();
     fail_a_run(&shoal, &image)?;
     let flapper = [
@@ -183,7 +68,7 @@ fn once_each(lab: &Lab) -> Result<()> {
         webhook.count("PROBLEM", "non-zero exit (7)") == 1,
         "the cause is missing"
     );
-    let heartbeats = webhook.0.lock().heartbeats;
+    let heartbeats = webhook.heartbeats();
     let metrics = || {
         anyhow::Ok(String::from_utf8(
             http::unix(&lab.node(1).socket(), "GET", "/metrics", "", WAIT)?.body,
@@ -200,7 +85,7 @@ fn once_each(lab: &Lab) -> Result<()> {
     let lost_holder = format!("node n{} is", holder.index);
     webhook.wait_for("PROBLEM", &lost_holder)?;
     ensure!(
-        webhook.0.lock().heartbeats == heartbeats,
+        webhook.heartbeats() == heartbeats,
         "a heartbeat was sent during a problem"
     );
     ensure!(
@@ -230,7 +115,7 @@ fn at_once(lab: &Lab) -> Result<()> {
     ensure!(
         shoal("alert test").is_err_and(|error| format!("{error:#}").contains("--alert-webhook"))
     );
-    let webhook = Webhook::serve(lab)?;
+    let webhook = Webhook::serve(lab, DELAY)?;
     shoal("swarm update --alert-delay 1h")?;
     shoal("alert test")?;
     ensure!(webhook.count("TEST", "") == 1);
@@ -254,7 +139,7 @@ fn a_webhook_that_hangs_delays_nothing_and_is_told_later() -> Result<()> {
 
 fn hanging(lab: &Lab) -> Result<()> {
     let shoal = lab.node(1).shoal();
-    let webhook = Webhook::serve(lab)?;
+    let webhook = Webhook::serve(lab, DELAY)?;
     ensure!(
         shoal
             .run(&["secret", "rm", "webhook"])?
@@ -267,11 +152,9 @@ fn hanging(lab: &Lab) -> Result<()> {
             .stderr
             .contains("takes the name of a secret")
     );
-    webhook.0.lock().unanswered = Some(Vec::new());
+    webhook.set_hanging(true);
     fail_a_run(&shoal, &load_busybox(lab)?)?;
-    let (call, _) = wait_for("a call hangs", WAIT, || {
-        Ok(webhook.0.lock().unanswered.as_mut().and_then(Vec::pop))
-    })?;
+    let (call, _) = wait_for("a call hangs", WAIT, || Ok(webhook.take_unanswered()))?;
     serve(lab, 1)?;
     call.set_nonblocking(true)?;
     ensure!(
@@ -284,7 +167,7 @@ fn hanging(lab: &Lab) -> Result<()> {
             .stdout
             .contains("--alert-webhook: no response"))
     })?;
-    webhook.0.lock().unanswered = None;
+    webhook.set_hanging(false);
     webhook.wait_for("PROBLEM", "the run of job")?;
     fix_the_job(&shoal)?;
     webhook.check_once(&["the run of job"])?;
@@ -301,7 +184,7 @@ fn a_lost_quorum_and_what_only_a_worker_knows_are_reported() -> Result<()> {
 }
 
 fn beyond_the_holder(lab: &Lab) -> Result<()> {
-    let webhook = Webhook::serve(lab)?;
+    let webhook = Webhook::serve(lab, DELAY)?;
     let damaged = lab.node(4).data_dir().join("damaged/container");
     fs::create_dir_all(&damaged)?;
     webhook.wait_for("PROBLEM", "on n4: ")?;
@@ -322,7 +205,7 @@ fn beyond_the_holder(lab: &Lab) -> Result<()> {
 fn a_release_that_is_undone_is_reported() -> Result<()> {
     let cluster = formed(1)?;
     let result = (|| {
-        let webhook = Webhook::serve(&cluster)?;
+        let webhook = Webhook::serve(&cluster, DELAY)?;
         let laptop = Laptop::new(&cluster, &load_busybox(&cluster)?)?;
         laptop.compose("services: {web: {<<: *idle}}")?;
         laptop.deploy(&[])?;

@@ -1,7 +1,7 @@
 //! `scripts/chaos site`: causes the faults of real machines under a website, and reports what each costs a visitor.
 //!
 //! The run has its own network and mount namespaces, so it does not disturb other test clusters. Outages are reported
-//! and never judged; [`row::Row::violations`] has the behaviours that are required.
+//! and never judged; [`row::Row::check`] has the behaviours that are required.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -15,6 +15,7 @@ use shoal_tests::faults::RunArgs;
 use shoal_tests::isolation::isolate_network;
 use shoal_tests::wait::parse_duration;
 
+use super::report::Report;
 use cluster::{Cluster, NODES};
 use fault::Fault;
 use row::Row;
@@ -25,10 +26,15 @@ mod disk;
 mod fault;
 mod inject;
 mod interrupt;
+mod lists;
 mod row;
 mod table;
 mod trial;
 mod visitor;
+
+const INTRODUCTION: &str = "Three peers run a website with three replicas, and its database with a standby copy.
+A visitor requests pages and writes rows throughout. An outage is the time for which those requests failed.
+";
 
 const DEFAULT_START_TIME: Duration = Duration::from_secs(20);
 
@@ -68,22 +74,22 @@ impl SiteArgs {
     }
 }
 
-/// Prints a row for each fault, and returns the violations.
+/// Prints a row for each fault, and records what it has checked.
 pub(super) fn run(
     dir: &Path,
     args: &SiteArgs,
     run: &RunArgs,
     is_json: bool,
-) -> Result<Vec<String>> {
+    report: &mut Report,
+) -> Result<()> {
     if let Some(page) = &args.table {
         table::check_markers(page)?;
     }
     interrupt::catch_signals();
     isolate_network()?;
 
-    if !is_json {
-        println!("{}", table::header());
-    }
+    report.explain(INTRODUCTION);
+    report.explain(&table::header());
     let print = |row: &Row| {
         if is_json {
             println!("{}", serde_json::json!(row));
@@ -100,7 +106,15 @@ pub(super) fn run(
     if let Some(page) = &args.table {
         table::write(page, &rows)?;
     }
-    Ok(rows.iter().flat_map(Row::violations).collect())
+    for row in &rows {
+        row.check(report);
+    }
+
+    let lost: usize = rows.iter().filter_map(|row| row.rows_lost).sum();
+    report.explain(&format!(
+        "\n{lost} acknowledged rows were lost. A failover to a standby copy may lose those of its last interval."
+    ));
+    Ok(())
 }
 
 /// Causes each fault at the database's node.

@@ -7,9 +7,9 @@ use serde_json::Value;
 use shoal_tests::http;
 use shoal_tests::lab::{Driver, Lab};
 use shoal_tests::shoal::{run, text};
+use shoal_tests::webhook::Webhook;
 
 use super::laptop::Laptop;
-use crate::schedules::alerts::Webhook;
 use crate::{WAIT, check, cluster, load_busybox};
 
 const VALUE: &str = "herring-4711-planted";
@@ -58,7 +58,7 @@ fn plant_with(driver: Driver) -> Result<()> {
 fn plant_and_search(lab: &Lab) -> Result<()> {
     lab.form()?;
     let laptop = Laptop::new(lab, &load_busybox(lab)?)?;
-    let webhook = Webhook::serve(lab)?;
+    let webhook = Webhook::serve(lab, std::time::Duration::from_secs(5))?;
     laptop.write(".env", &format!("KEY={VALUE}\n"))?;
     laptop.compose(&SERVICES.replace("STATUS", "0"))?;
     laptop.deploy(&[])?;

@@ -14,6 +14,7 @@ use shoal_protocol::WallTime;
 use shoal_protocol::status::StatusReport;
 use shoal_tests::lab::{Driver, Guard, IMAGE, Lab, LabConfig, Node, process, repository};
 use shoal_tests::wait::wait_until;
+use shoal_tests::webhook::Webhook;
 
 use super::disk::Disk;
 use super::visitor::{HOST, STEADY, Visitor};
@@ -27,10 +28,14 @@ const HEALTHY_WAIT: Duration = Duration::from_secs(100);
 /// Pause between two calls of `shoal status`, which would otherwise take the CPU from the daemons.
 pub(super) const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The shortest delay, so that alerts can be compared with `status`.
+const ALERT_DELAY: Duration = Duration::from_secs(1);
+
 /// A cluster that is removed when it is dropped.
 pub(super) struct Cluster {
     pub(super) visitor: Arc<Visitor>,
     pub(super) lab: Guard,
+    pub(super) webhook: Webhook,
     /// The IDs in the order of the nodes. They cannot be read from a failed disk.
     pub(super) node_ids: Vec<String>,
     start_time: Duration,
@@ -62,6 +67,7 @@ impl Cluster {
         let cluster = Self {
             node_ids: lab.nodes().map(Node::id).collect::<Result<_>>()?,
             visitor: Visitor::start(&lab),
+            webhook: Webhook::serve(&lab, ALERT_DELAY)?,
             lab,
             start_time,
             logs,

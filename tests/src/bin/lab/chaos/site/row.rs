@@ -2,7 +2,11 @@
 
 use serde::Serialize;
 
+use super::super::report::{Promise, Report};
 use super::fault::{Course, Fault};
+
+/// Time for which the lists of problems may differ. A new holder of the catalog lease observes a problem anew.
+const DIFFERENCE_SECONDS_MAX: f64 = 30.0;
 
 /// The result of one fault, and a line of `--format json`.
 #[derive(Debug, Serialize)]
@@ -18,6 +22,10 @@ pub(super) struct Row {
     pub(super) is_promoted: bool,
     /// Whether `status` named the cause; `None` if it reported nothing and did not have to.
     pub(super) is_named: Option<bool>,
+    /// The longest time for which `status`, the page and the alerts showed different problems.
+    pub(super) lists_differed_seconds: f64,
+    /// The time from the repair until none of them showed a problem any longer.
+    pub(super) problems_ended_seconds: f64,
     /// Whether the site served, and the cluster was healthy too, after the fault was healed.
     pub(super) serves_afterwards: bool,
     pub(super) is_healthy_afterwards: bool,
@@ -31,8 +39,8 @@ pub(super) struct Outage {
 }
 
 impl Row {
-    /// Returns the required behaviours that the cluster did not show.
-    pub(super) fn violations(&self) -> Vec<String> {
+    /// Records the promises that apply to this fault, and whether the cluster has kept them.
+    pub(super) fn check(&self, report: &mut Report) {
         let fault = self.fault;
         let stayed_down = self.pages.is_lower_bound || self.writes.is_lower_bound;
         let is_false_alarm = matches!(fault, Fault::Stalls | Fault::DaemonCrash);
@@ -41,23 +49,51 @@ impl Row {
             Fault::DiskHang | Fault::DiskFailure | Fault::DiskFull
         );
 
-        let mut violations = Vec::new();
-        if !self.serves_afterwards {
-            violations.push("the site does not serve, even after the fault has ended");
-        } else if stayed_down && fault.course() == Course::Permanent {
-            violations.push("the site did not serve again until the node was repaired");
+        let mut check = |promise, is_broken: bool, violation: &str| {
+            report.check(
+                promise,
+                is_broken.then(|| format!("{fault} at n{}: {violation}", self.node)),
+            );
+        };
+        check(
+            Promise::SiteRecovers,
+            !self.serves_afterwards,
+            "the site does not serve, even after the fault has ended",
+        );
+        if self.serves_afterwards && fault.course() == Course::Permanent {
+            check(
+                Promise::SiteRecovers,
+                stayed_down,
+                "the site did not serve again until the node was repaired",
+            );
         }
-        if is_false_alarm && self.healthy_stopped > 0 {
-            violations.push("a healthy container was stopped before its replacement served");
+        if is_false_alarm {
+            check(
+                Promise::NoNeedlessStop,
+                self.healthy_stopped > 0,
+                "a healthy container was stopped before its replacement served",
+            );
         }
-        if fault == Fault::SlowDisk && self.is_promoted {
-            violations.push("the database was promoted");
+        if fault == Fault::SlowDisk {
+            check(
+                Promise::NoNeedlessPromotion,
+                self.is_promoted,
+                "the database was promoted",
+            );
         }
-        if is_disk_fault && self.is_named != Some(true) {
-            violations.push("status did not name the disk");
+        if is_disk_fault {
+            check(
+                Promise::DiskIsNamed,
+                self.is_named != Some(true),
+                "status did not name the disk",
+            );
         }
 
-        let describe = |violation| format!("{fault} at n{}: {violation}", self.node);
-        violations.into_iter().map(describe).collect()
+        let seconds = self.lists_differed_seconds;
+        check(
+            Promise::ListsAgree,
+            seconds > DIFFERENCE_SECONDS_MAX,
+            &format!("they differed for {seconds:.0} s"),
+        );
     }
 }

@@ -11,7 +11,7 @@ const BEGIN: &str = "<!-- chaos table -->";
 const END: &str = "<!-- end of chaos table -->";
 
 /// The headings. Their lengths are the widths of the columns.
-const COLUMNS: [&str; 8] = [
+const COLUMNS: [&str; 10] = [
     "fault         ",
     "node",
     "page outage",
@@ -20,6 +20,8 @@ const COLUMNS: [&str; 8] = [
     "healthy containers stopped",
     "promoted",
     "named by status",
+    "lists differ for",
+    "problems end after",
 ];
 
 pub(super) fn header() -> String {
@@ -39,6 +41,8 @@ pub(super) fn line(row: &Row) -> String {
         row.healthy_stopped.to_string(),
         yes_no(row.is_promoted).to_owned(),
         row.is_named.map_or("-", yes_no).to_owned(),
+        format!("{:.0} s", row.lists_differed_seconds),
+        format!("{:.0} s", row.problems_ended_seconds),
     ])
 }
 

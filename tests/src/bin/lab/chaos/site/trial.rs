@@ -12,7 +12,7 @@ use super::fault::{Course, Fault};
 use super::inject::Injector;
 use super::row::{Outage, Row};
 use super::visitor::Request;
-use super::{containers, interrupt};
+use super::{containers, interrupt, lists};
 
 /// Time after which a lasting fault is healed, even if the site does not serve.
 const HOLD_MAX: Duration = Duration::from_secs(100);
@@ -45,14 +45,21 @@ pub(super) fn run(cluster: &Cluster, fault: Fault, victim: usize) -> Result<Row>
     thread::scope(|scope| {
         let (watching, watch_end) = mpsc::channel();
         let watcher = scope.spawn(move || count_stops(cluster, killed, &watch_end));
+        let (comparing, comparison_end) = mpsc::channel();
+        let comparer = scope.spawn(move || lists::compare(cluster, &comparison_end));
 
         let seen = hold(cluster, fault, victim, killed)?;
+        let repaired = Instant::now();
         let recovery = cluster.wait_healthy();
         interrupt::check()?;
         if let Err(error) = &recovery {
             eprintln!("after {fault} at n{victim}: {error:#}");
         }
-        drop(watching);
+        drop((watching, comparing));
+        let comparison = comparer
+            .join()
+            .map_err(|_| anyhow!("the comparison panicked"))?;
+        let last_problem = comparison.last_problem.unwrap_or(repaired);
 
         let outage = |request, was_down| Outage {
             seconds: visitor.outage(request, start).as_secs_f64(),
@@ -70,6 +77,10 @@ pub(super) fn run(cluster: &Cluster, fault: Fault, victim: usize) -> Result<Row>
                 .map_err(|_| anyhow!("the watcher panicked"))?,
             is_promoted: cluster.database_node().is_ok_and(|node| node != primary),
             is_named: seen.is_named,
+            lists_differed_seconds: comparison.longest_difference.as_secs_f64(),
+            problems_ended_seconds: last_problem
+                .saturating_duration_since(repaired)
+                .as_secs_f64(),
             serves_afterwards: recovery.is_ok() || visitor.is_served(),
             is_healthy_afterwards: recovery.is_ok(),
         })

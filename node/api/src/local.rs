@@ -3,10 +3,10 @@
 //! On a node that has a Docker Engine, the middleware sends clients' requests to [`crate::docker_proxy`] instead.
 
 use axum::Router;
-use axum::extract::DefaultBodyLimit;
 use axum::routing::{get, post};
 
 use crate::Api;
+use crate::server::body_limit;
 
 pub(crate) mod containers;
 mod disk_usage;
@@ -28,7 +28,7 @@ pub(super) fn routes() -> Router<Api> {
         .route("/build/prune", post(prune::build_cache))
         .route(
             "/containers/{id}/exec",
-            post(exec::create).layer(DefaultBodyLimit::max(exec::BODY_BYTES_MAX)),
+            body_limit::at_most(exec::BODY_BYTES_MAX, post(exec::create)),
         )
         .route("/exec/{id}/start", post(exec::start))
         .route("/exec/{id}/resize", post(exec::resize))

@@ -1,11 +1,11 @@
 //! Docker's Swarm routes: the cluster, and its nodes, services, tasks, networks, secrets and configs.
 
 use axum::Router;
-use axum::extract::DefaultBodyLimit;
 use axum::routing::{get, post};
 use shoal_protocol::Kind;
 
 use crate::Api;
+use crate::server::body_limit;
 
 pub(crate) mod cluster;
 mod lookup;
@@ -26,7 +26,7 @@ pub(super) fn routes() -> Router<Api> {
         .route("/swarm/update", post(cluster::update))
         .route(
             "/swarm/unlock",
-            post(cluster::unlock).layer(DefaultBodyLimit::max(cluster::UNLOCK_BYTES_MAX)),
+            body_limit::at_most(cluster::UNLOCK_BYTES_MAX, post(cluster::unlock)),
         )
         .route("/swarm/unlockkey", get(cluster::unlock_key))
         .route("/nodes", get(nodes::list))

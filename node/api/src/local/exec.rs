@@ -4,7 +4,7 @@
 
 use std::os::fd::AsFd;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
@@ -29,6 +29,10 @@ use crate::server::query;
 use crate::{Api, ApiError};
 
 pub(crate) mod instances;
+
+/// Time for which an exec waits for the end of a pause, and the time between two looks.
+const PAUSE_WAIT_MAX: Duration = Duration::from_secs(30);
+const PAUSE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Upper bound on the bytes of a create request: twice the kernel's limit for one argument.
 pub(crate) const BODY_BYTES_MAX: usize = 256 * 1024;
@@ -92,7 +96,7 @@ pub(crate) async fn create_in(
     detects_detach: bool,
 ) -> Result<(StatusCode, Json<Value>), ApiError> {
     let config: ExecConfig = query::json_body(body)?;
-    let container = api.container(name).await?;
+    let container = unpaused_container(api, name).await?;
     check_exec(&container, name, &config)?;
     let keys = detach_keys(&config.detach_keys, config.tty && detects_detach)?;
 
@@ -121,6 +125,22 @@ pub(crate) async fn create_in(
     let id = hex::encode(rand::random::<[u8; 32]>());
     api.execs.lock().add(id.clone(), instance);
     Ok((StatusCode::CREATED, Json(json!({"Id": id}))))
+}
+
+/// Returns a container once its pause has ended, or has outlasted [`PAUSE_WAIT_MAX`]. A replication cycle pauses the tasks
+/// that write to a volume. Only a user pauses a standalone container, so that is not waited for.
+async fn unpaused_container(api: &Api, name: &str) -> Result<ContainerInfo, ApiError> {
+    let deadline = tokio::time::Instant::now() + PAUSE_WAIT_MAX;
+    loop {
+        let container = api.container(name).await?;
+        if !container.is_paused
+            || container.standalone.is_some()
+            || tokio::time::Instant::now() >= deadline
+        {
+            return Ok(container);
+        }
+        tokio::time::sleep(PAUSE_POLL_INTERVAL).await;
+    }
 }
 
 /// Fails if the container cannot run this process. `name` is the name by which the client refers to the container.

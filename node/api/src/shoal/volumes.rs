@@ -7,6 +7,7 @@ use shoal_protocol::spec::sent_files::ARCHIVE_BYTES_MAX;
 
 use crate::Api;
 use crate::local::images;
+use crate::server::body_limit;
 
 mod announcement;
 mod cluster_routes;
@@ -34,7 +35,7 @@ pub(super) fn routes(api: &Api) -> Router<Api> {
         .route("/shoal/volumes/{name}/clone", post(cluster_routes::clone))
         .route(
             "/shoal/volumes/{name}/conflicts",
-            post(cluster_routes::conflicts).layer(DefaultBodyLimit::max(CONFLICTS_BODY_BYTES_MAX)),
+            body_limit::at_most(CONFLICTS_BODY_BYTES_MAX, post(cluster_routes::conflicts)),
         )
         .route("/shoal/volumes/{name}/copy", post(cluster_routes::copy))
         .route(

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use axum::extract::{DefaultBodyLimit, Path, Query, State};
+use axum::extract::{Path, Query, State};
 use axum::response::Response;
 use axum::routing::{get, post};
 use axum::{Json, Router};
@@ -10,6 +10,7 @@ use serde::Deserialize;
 use shoal_control::scheduling::orchestrator::Desired;
 use shoal_protocol::ServiceId;
 
+use crate::server::body_limit;
 use crate::server::filters::Filters;
 use crate::server::query::is_true;
 use crate::snapshot::{ServiceView, SnapshotQuery, TaskSelector, TaskView};
@@ -29,7 +30,7 @@ pub(super) fn routes() -> Router<Api> {
         .route("/tasks/{id}/logs", get(logs::task_logs))
         .route(
             "/tasks/{id}/exec",
-            post(exec::create).layer(DefaultBodyLimit::max(local::exec::BODY_BYTES_MAX)),
+            body_limit::at_most(local::exec::BODY_BYTES_MAX, post(exec::create)),
         )
         .route("/tasks/{id}/exec/{exec}/start", post(exec::start))
         .route("/tasks/{id}/exec/{exec}/resize", post(exec::resize))

@@ -29,9 +29,15 @@ pub(super) fn apply(
 
     let mut settings = cluster.settings.clone();
     if let Some(history) = sent.orchestration.task_history_retention_limit {
-        // A negative number means that all tasks are kept.
-        settings.task_history = u64::try_from(history)
-            .map_or(TASK_HISTORY_MAX, |history| history.min(TASK_HISTORY_MAX));
+        // A negative number would mean that all tasks are kept.
+        let allowed = u64::try_from(history)
+            .ok()
+            .filter(|history| *history <= TASK_HISTORY_MAX);
+        settings.task_history = allowed.ok_or_else(|| {
+            ApiError::invalid(format!(
+                "the task history limit must be from 0 to {TASK_HISTORY_MAX}, and not {history}"
+            ))
+        })?;
     }
     if sent.ca_config.node_cert_expiry != 0 {
         settings.certificate_ns = sent.ca_config.node_cert_expiry;
@@ -153,12 +159,7 @@ mod tests {
                 false,
             ),
             (
-                json!({"Orchestration": {"TaskHistoryRetentionLimit": 23}}),
-                20,
-                false,
-            ),
-            (
-                json!({"Orchestration": {"TaskHistoryRetentionLimit": -1}}),
+                json!({"Orchestration": {"TaskHistoryRetentionLimit": 20}}),
                 20,
                 false,
             ),
@@ -216,6 +217,15 @@ mod tests {
                 error.status == 400 && error.message.contains(word),
                 "{spec}: {error}"
             );
+        }
+    }
+
+    #[test]
+    fn a_task_history_beyond_the_limit_is_refused() {
+        for history in [21, -1] {
+            let spec = json!({"Orchestration": {"TaskHistoryRetentionLimit": history}});
+            let error = apply_json(&spec, &cluster()).unwrap_err();
+            assert!(error.message.contains("from 0 to 20"), "{error}");
         }
     }
 

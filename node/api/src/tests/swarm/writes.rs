@@ -231,7 +231,10 @@ async fn invalid_bodies_are_rejected() {
         )
         .await;
     assert_eq!(status, StatusCode::PAYLOAD_TOO_LARGE);
-    assert!(serde_json::from_slice::<Value>(&body).unwrap()["message"].is_string());
+    assert_eq!(
+        serde_json::from_slice::<Value>(&body).unwrap()["message"],
+        "the request is larger than its limit of 1MiB"
+    );
     assert!(server.fake.writes.lock().is_empty());
 }
 

@@ -47,9 +47,10 @@ impl Surroundings {
 }
 
 /// Returns the name that `stack deploy` would use in the current directory; `None` outside a Compose project.
-pub(crate) fn project_name() -> Result<Option<String>, CliError> {
+pub(crate) fn project_name(env_files: &[String]) -> Result<Option<String>, CliError> {
     let surroundings = Surroundings::read()?;
     let request = Request {
+        env_files,
         read_file: &read_file_except_stdin,
         ..surroundings.request()
     };

@@ -170,7 +170,7 @@ fn refers_to(name: &str, service: &str) -> bool {
 
 /// A project that cannot be read counts as none, so that the user is asked for the full name.
 fn current_project() -> Option<String> {
-    compose::project_name().ok().flatten()
+    compose::project_name(&[]).ok().flatten()
 }
 
 fn ambiguous(name: &str, candidates: &[String]) -> CliError {

@@ -49,7 +49,7 @@ pub(crate) async fn run(client: &Client, args: DeployArgs) -> Result<(), CliErro
         Err(error) => {
             // If the named files give no name, a `stack rollback` in this directory would mean its default project.
             let name = args.stack.clone().or_else(|| args.files.project_name());
-            if let Some(name) = name.or_else(|| compose::project_name().ok().flatten()) {
+            if let Some(name) = name.or_else(|| compose::project_name(&[]).ok().flatten()) {
                 Submitter::note_failure(client, &name, &args.release, &mut Signals::listen()?)
                     .await;
             }

@@ -28,7 +28,7 @@ pub(crate) async fn run(client: &Client, args: LogsArgs) -> Result<(), CliError>
     let services: Vec<Service> = client.get("/services").await?;
 
     if args.stack.stack.is_some()
-        && let Ok(Some(project)) = compose::project_name()
+        && let Ok(Some(project)) = compose::project_name(&args.stack.project.env_file)
         && means_service(&stack, &project, &services)
     {
         names.push(std::mem::replace(&mut stack, project));

@@ -6,7 +6,7 @@ use shoal_protocol::stack::{Command, Request};
 
 use self::volumes::StackVolume;
 use super::stages::plan::{self, Planned};
-use super::stages::project::{Images, of_stack, stack_name};
+use super::stages::project::{Images, ProjectArg, of_stack, stack_name};
 use super::stages::signals::Signals;
 use super::stages::submit::{ReleaseArgs, Submitter};
 use super::stages::watch;
@@ -30,12 +30,18 @@ pub(crate) struct RmArgs {
     #[arg(short, long, requires = "volumes")]
     yes: bool,
     /// Names of the stacks
-    #[arg(required = true, value_name = "STACK", value_parser = stack_name)]
+    #[arg(required_unless_present = "env_file", value_name = "STACK", value_parser = stack_name)]
     stacks: Vec<String>,
+    #[command(flatten)]
+    project: ProjectArg,
 }
 
 /// Removes stacks. Continues after a failure.
-pub(crate) async fn run(client: &Client, args: RmArgs) -> Result<(), CliError> {
+pub(crate) async fn run(client: &Client, mut args: RmArgs) -> Result<(), CliError> {
+    if args.stacks.is_empty() {
+        args.stacks.push(args.project.name()?);
+    }
+
     // All questions come first, so that a refusal changes nothing.
     let mut removals = Vec::new();
     for stack in &args.stacks {

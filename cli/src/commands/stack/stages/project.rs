@@ -17,7 +17,7 @@ mod name;
 pub(crate) use build::{Images, Mode as BuildMode};
 pub(crate) use files::FileArgs;
 pub(crate) use git::commit;
-pub(crate) use name::{StackArg, of_stack, stack_name};
+pub(crate) use name::{ProjectArg, StackArg, of_stack, stack_name};
 
 /// All that a deployment takes from the client's machine. It is read once, however often the deployment is planned.
 pub(crate) struct Project {

@@ -1,5 +1,7 @@
 //! The argument that names a stack. It is optional in the directory of a Compose project.
 
+use clap::ValueHint;
+
 use crate::compose;
 use crate::error::CliError;
 use crate::filter::Filter;
@@ -11,6 +13,23 @@ pub(crate) struct StackArg {
     /// Name of the stack [default: the name of the Compose project]
     #[arg(value_parser = stack_name)]
     pub(crate) stack: Option<String>,
+    #[command(flatten)]
+    pub(crate) project: ProjectArg,
+}
+
+/// The flag that chooses among the environments of a Compose project, each of which is a stack.
+#[derive(Debug, Default, clap::Args)]
+pub(crate) struct ProjectArg {
+    /// Read the variables for the name of the Compose project from this file instead of .env
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
+    pub(crate) env_file: Vec<String>,
+}
+
+impl ProjectArg {
+    /// Returns the name that `stack deploy` would use in the current directory.
+    pub(crate) fn name(&self) -> Result<String, CliError> {
+        compose::project_name(&self.env_file)?.ok_or_else(no_project)
+    }
 }
 
 impl StackArg {
@@ -18,7 +37,7 @@ impl StackArg {
     pub(crate) fn name(&self) -> Result<String, CliError> {
         match &self.stack {
             Some(name) => Ok(name.clone()),
-            None => compose::project_name()?.ok_or_else(no_project),
+            None => self.project.name(),
         }
     }
 }
@@ -53,7 +72,15 @@ mod tests {
     #[test]
     fn a_given_name_needs_no_project() {
         let stack = Some("Shop".to_owned());
-        assert_eq!(StackArg { stack }.name().unwrap(), "Shop");
+        assert_eq!(
+            StackArg {
+                stack,
+                project: ProjectArg::default()
+            }
+            .name()
+            .unwrap(),
+            "Shop"
+        );
     }
 
     #[test]

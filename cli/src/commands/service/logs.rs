@@ -59,10 +59,10 @@ pub(crate) struct LogOptions {
     /// Number of lines to show from the end of the logs
     #[arg(short = 'n', long, default_value = "all", value_parser = tail, value_name = "N")]
     tail: String,
-    /// Show logs since timestamp (e.g. 2013-01-02T13:23:37Z) or relative (e.g. 42m for 42 minutes)
+    /// Show logs since a time, such as 2013-01-02T13:23:37Z, or 42m for 42 minutes ago
     #[arg(long, value_parser = time::api_since, value_name = "TIME")]
     since: Option<String>,
-    /// Show logs before a timestamp (e.g. 2013-01-02T13:23:37Z) or relative (e.g. 42m for 42 minutes)
+    /// Show logs before a time, such as 2013-01-02T13:23:37Z, or 42m for 42 minutes ago
     #[arg(long, value_parser = time::wall_time, value_name = "TIME", conflicts_with = "follow")]
     until: Option<WallTime>,
     /// Do not include task IDs in output

@@ -24,7 +24,7 @@ pub(crate) fn snapshot() -> Snapshot {
         "Leases": [{"Lease": "catalog", "Holder": "node-1", "Epoch": 3, "ExpiresInMs": 2500},
             {"Lease": "shard-0", "Holder": "node-2", "Epoch": 1}, {"Lease": "shard-1", "Holder": "", "Epoch": 0}],
         "Nodes": [{"ID": "node-1", "Hostname": "n1", "State": "ready"}, {"ID": "node-2", "Hostname": "n2", "State": "down"}],
-        "Warnings": ["node n2 is down", "another"]});
+        "Problems": [{"Key": "node/2", "Message": "node n2 is down"}, {"Key": "other", "Message": "another"}]});
     let tasks = json!([
         task("task-1", "web", 1, "node-1", "running", "running", ""),
         task(

@@ -58,7 +58,7 @@ impl SnapshotBackend for FakeBackend {
         let nodes = [ME, OTHER].map(|id| NodeFacts {
             id,
             state: self.state(id),
-            status: None,
+            status: self.store.lock().node_status(id).cloned(),
             digest: Some(1),
             link: None,
         });
@@ -94,6 +94,10 @@ impl ProxyBackend for FakeBackend {
     }
 
     async fn forward(&self, node: NodeId, request: Request) -> Result<Response, ApiError> {
+        if request.uri().path() == "/shoal/problems" {
+            return Ok(r#"[{"Key": "local/disk", "Message": "its disk is full"}]"#.into_response());
+        }
+
         assert_eq!(node, OTHER);
         if request.uri().path().contains("/exec") {
             self.peer_requests.lock().push(format!(
@@ -505,7 +509,7 @@ impl ShoalBackend for FakeBackend {
     }
 
     async fn neighbours(&self) -> Result<Vec<NodeId>, ApiError> {
-        Ok(Vec::new())
+        Ok(vec![OTHER])
     }
 
     async fn scene(&self) -> Result<shoal_control::scheduling::forecast::Scene, ApiError> {

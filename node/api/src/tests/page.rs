@@ -186,7 +186,9 @@ async fn the_page_is_bounded() {
             service(
                 &mut store,
                 id,
-                &SPEC.replace("\"web\"", &format!("\"web-{number}\"")),
+                &SPEC
+                    .replace("\"web\"", &format!("\"web-{number}\""))
+                    .replace("\"Replicas\":3", "\"Replicas\":1"),
                 1,
             );
             slot(&mut store, id, 1, Some(OTHER), Some(TaskState::Running));

@@ -232,10 +232,10 @@ mod tests {
                 60,
                 Some("no port; the label says 80; see 'shoal service logs'"),
             ),
-            ("[::]:81", 9, None),
+            ("[::]:81", 4, None),
             (
                 "[::]:81",
-                10,
+                5,
                 Some("[::]:81; the label says 80; correct the label"),
             ),
             (

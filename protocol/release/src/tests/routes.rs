@@ -169,6 +169,7 @@ fn with_running_migration(has_data: bool) -> World {
         site("front", "1"),
     ]);
     world.service("first").has_data = has_data;
+    world.set("migrate", TaskState::Complete, None);
     world.change(server("first", "2"));
     world.change(migration("2"));
     world.change(server("app", "2")).dependencies = needs("migrate", Need::Completed);

@@ -42,12 +42,27 @@ async fn ping_version_and_info_describe_the_daemon() {
     );
     assert_eq!(swarm["RemoteManagers"][0]["Addr"], "10.77.0.1:2377");
     let status = server.get("/shoal/status").await;
-    let names =
-        "Agree Cluster Leases LossesTolerated Node Nodes Notes Quorum Services Voters Warnings";
+    let names = "Agree Cluster Leases LossesTolerated Node Nodes Notes Problems Quorum Services Voters Warnings";
     assert_eq!(keys(&status), names.split(' ').collect::<Vec<_>>());
     let reason = "web.3: no suitable node (1 node not ready)";
     let want = json!([{"ID": WEB, "Name": "web", "Running": 2, "Desired": 3, "Reason": reason}]);
     assert_eq!(status["Services"], want);
+
+    let messages = |status: &Value| {
+        Vec::from_iter(
+            status["Problems"]
+                .as_array()
+                .unwrap()
+                .iter()
+                .map(|problem| problem["Message"].clone()),
+        )
+    };
+    let of_service = format!("service web runs 2 of 3 tasks: {reason}");
+    assert_eq!(messages(&status), [&*of_service]);
+    assert_eq!(
+        messages(&server.get("/shoal/status?all=1").await),
+        [&*of_service, "on n2: its disk is full"]
+    );
 }
 
 #[tokio::test]

@@ -8,7 +8,7 @@ use shoal_protocol::stack::{ReleaseProgress, ReleaseState};
 use shoal_protocol::write::stack::{Advance, Effect};
 use shoal_protocol::{TaskState, Time};
 use shoal_release::report::{Diagnosis, Event, Report};
-use shoal_release::{Cause, Failure, Step, StoredPlan, part};
+use shoal_release::{Cause, Failure, Outcome, Step, StoredPlan, part};
 
 use super::client::{Client, Intent};
 use super::holders::Holders;
@@ -203,13 +203,18 @@ impl Releases {
             Situation::ReleaseWithFault
         });
 
+        // A release is not undone while a database stays on its new version, or the site fails. The others have returned.
+        let undo = report.conclusion.as_ref().and_then(|end| end.undo.as_ref());
+        let have_returned =
+            undo.is_some_and(|undo| *undo == Outcome::Succeeded || undo.is_failure_of_routes());
+
         match (progress.state, report.diagnosis()) {
             (ReleaseState::Succeeded, None) => {
                 oracle.on_success(sim, &command.wish.versions);
                 sim.cover(self.kind_of_success(&command.wish));
                 self.user.on_success(command.wish);
             }
-            (ReleaseState::Undone, Some(diagnosis)) => {
+            (ReleaseState::Undone | ReleaseState::Failed, Some(diagnosis)) if have_returned => {
                 sim.cover(match command.wish.kind {
                     Kind::Rollback => Situation::RollbackUndone,
                     Kind::Deployment | Kind::Repair => Situation::ReleaseUndone,

@@ -40,7 +40,7 @@ fn a_release_ends_whole_whoever_dies_after_whichever_step() {
 #[test]
 fn a_stack_ends_on_one_version_whatever_two_clients_do() {
     let mut coverage = Coverage::default();
-    for seed in replayed_seed().map_or(0..8, |seed| seed..seed + 1) {
+    for seed in replayed_seed().map_or(0..14, |seed| seed..seed + 1) {
         let report = Scenario::Stacks.run(Scenario::Stacks.options(seed));
 
         assert_eq!(

@@ -179,7 +179,10 @@ impl DockerProxy {
     async fn send(&self, mut request: Request) -> Result<Response, ApiError> {
         let quota_key = Caller::from_extensions(request.extensions()).quota_key();
         let permit = self.permits.try_acquire(quota_key).ok_or_else(|| {
-            ApiError::unavailable("too many requests to the Docker Engine; try again")
+            ApiError::unavailable(crate::server::refusal::message(
+                "requests to the Docker Engine",
+                REQUEST_LIMITS,
+            ))
         })?;
 
         let client = PendingUpgrade::from_request(&mut request);

@@ -259,7 +259,7 @@ mod tests {
             (
                 WriteError::Busy,
                 429,
-                "too many writes are waiting; try again",
+                "too many writes are waiting: the limit is 1024, or 32 MiB; try again",
             ),
         ] {
             let got = ApiError::from(error);

@@ -14,6 +14,7 @@ pub mod listen;
 pub(crate) mod middleware;
 pub(crate) mod query;
 mod read_only;
+pub(crate) mod refusal;
 pub(crate) mod relay;
 pub(crate) mod session;
 mod task_privacy;

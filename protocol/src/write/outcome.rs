@@ -42,7 +42,7 @@ pub enum WriteError {
     #[error("{0}")]
     Storage(String),
     /// Too many writes are waiting already.
-    #[error("too many writes are waiting; try again")]
+    #[error("too many writes are waiting: the limit is 1024, or 32 MiB; try again")]
     Busy,
     /// This node is not a member of a cluster.
     #[error("this node is not in a cluster")]

@@ -18,6 +18,7 @@ use tokio::net::{UnixListener, UnixStream};
 use self::connection::Connection;
 use self::serve::ClientConnection;
 use crate::server::caller::{Caller, Identity, QuotaKey};
+use crate::server::refusal;
 
 mod connection;
 mod cross_origin;
@@ -34,7 +35,7 @@ pub use tcp::TcpSocket;
 pub use tls::{Tls, TlsError, TlsFiles};
 
 /// Limits on open connections of one listener: in total, per remote client, and a reserve that no single user can take.
-/// Further connections are closed at once.
+/// Further connections are refused.
 const CONNECTION_LIMITS: Limits = Limits {
     total: 1024,
     per_source: 256,
@@ -292,7 +293,8 @@ impl Listener for UnixSocket {
                     tracing::debug!(
                         uid = peer.uid(),
                         "closed a connection: the user has reached the connection limit"
-                    )
+                    );
+                    refusal::refuse_connection(stream, CONNECTION_LIMITS);
                 }
             }
         }

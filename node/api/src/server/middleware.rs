@@ -229,7 +229,10 @@ async fn run_handler(api: &Api, request: Request, next: Next) -> Result<Response
     // The permit is held until the response begins. Streaming bodies are bounded by the limit on connections.
     let quota_key = Caller::from_extensions(request.extensions()).quota_key();
     let Some(_permit) = api.request_permits.try_acquire(quota_key) else {
-        return Err(ApiError::unavailable("too many requests; try again"));
+        return Err(ApiError::unavailable(super::refusal::message(
+            "requests",
+            crate::REQUEST_LIMITS,
+        )));
     };
 
     let path = request.uri().path();

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use shoal_protocol::http::labels;
 use shoal_protocol::value::{Slot, SlotTask};
 use shoal_protocol::{TaskState, WallTime};
 
@@ -15,24 +16,35 @@ const WINDOW: Duration = Duration::from_mins(15);
 /// Returns a problem for each service that has a slot in a crash loop.
 pub fn problems(store: &Store, now: WallTime) -> impl Iterator<Item = Problem> {
     store.services().filter_map(move |(id, _, spec)| {
+        // A worker may be meant to exit and to start again. A site is down meanwhile.
+        let is_site = labels::of_routes(&spec.labels).next().is_some();
         let failed = store
             .slots(id)
-            .find_map(|(_, slot)| last_crash(slot, now))?;
-        let message = format!(
-            "tasks of {} keep failing: {}",
-            spec.name,
-            one_line(&failed.note)
-        );
+            .find_map(|(_, slot)| last_crash(slot, is_site, now))?;
+        let message = match failed.last_seen {
+            Some(TaskState::Complete) => {
+                format!("tasks of {} keep exiting with status 0", spec.name)
+            }
+            Some(_) | None => format!(
+                "tasks of {} keep failing: {}",
+                spec.name,
+                one_line(&failed.note)
+            ),
+        };
         Some(Problem::new(format!("{}{id}", Problem::SERVICE), message).about(&spec.name))
     })
 }
 
 /// Returns the last failed task of a crash loop. The loop is over once a task outlives the two before it together.
-fn last_crash(slot: &Slot, now: WallTime) -> Option<&SlotTask> {
+fn last_crash(slot: &Slot, counts_exits: bool, now: WallTime) -> Option<&SlotTask> {
     let (current, past) = slot.tasks.get(..=FAILURES_MIN)?.split_first()?;
+    let has_failed = |task: &SlotTask| {
+        task.last_seen == Some(TaskState::Failed)
+            || counts_exits && task.last_seen == Some(TaskState::Complete)
+    };
     let have_all_failed = past
         .iter()
-        .all(|task| task.last_seen == Some(TaskState::Failed) && task.template == current.template);
+        .all(|task| has_failed(task) && task.template == current.template);
     if current.desired > TaskState::Running || !have_all_failed {
         return None;
     }
@@ -48,6 +60,21 @@ fn last_crash(slot: &Slot, now: WallTime) -> Option<&SlotTask> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn exits_with_0_are_a_loop_only_for_a_site() {
+        let exited = SlotTask {
+            desired: TaskState::Shutdown,
+            last_seen: Some(TaskState::Complete),
+            ..SlotTask::default()
+        };
+        let mut tasks = vec![exited; FAILURES_MIN + 1];
+        tasks[0].desired = TaskState::Running;
+
+        let slot = Slot::new(tasks);
+        assert!(last_crash(&slot, true, WallTime(0)).is_some());
+        assert!(last_crash(&slot, false, WallTime(0)).is_none());
+    }
 
     #[test]
     fn a_crash_loop_lasts_until_a_task_outlives_those_before_it() {
@@ -77,7 +104,7 @@ mod tests {
                 ..SlotTask::default()
             };
             assert_eq!(
-                last_crash(&Slot::new(tasks), at(now)).is_some(),
+                last_crash(&Slot::new(tasks), false, at(now)).is_some(),
                 want,
                 "{name}"
             );

@@ -96,7 +96,7 @@ impl Contents {
         self.update(html, service);
         self.restarts(html, service);
 
-        html.markup("</td><td class=\"wide\">")
+        html.markup("</td><td class=\"wide short\">")
             .text(spec.mode.kind().name())
             .markup("</td>");
         usage_cells(html, self.usage.services.get(&spec.name));

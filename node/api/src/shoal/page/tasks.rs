@@ -146,9 +146,9 @@ fn has_ended(view: &TaskView) -> bool {
 /// Returns the CSS class for a task's state.
 fn task_class(state: TaskState) -> &'static str {
     match state {
-        TaskState::Running | TaskState::Complete => "dot good",
+        TaskState::Running => "dot good",
         TaskState::Failed | TaskState::Rejected | TaskState::Orphaned => "dot bad",
-        TaskState::Shutdown | TaskState::Remove => "dot quiet",
+        TaskState::Complete | TaskState::Shutdown | TaskState::Remove => "dot quiet",
         TaskState::New
         | TaskState::Pending
         | TaskState::Assigned

@@ -24,7 +24,7 @@ use crate::state::store::Store;
 
 mod forwarding;
 
-/// Upper bound on the pending writes. Further ones are refused with [`WriteError::Busy`].
+/// Upper bound on the pending writes. Further ones are refused with [`WriteError::Busy`], whose message names both limits.
 const WAITING_MAX: usize = 1024;
 
 /// Upper bound on the bytes of the pending writes. Further ones are refused likewise.

@@ -67,7 +67,7 @@ pub(super) enum Wait {
 
     // It is not known which node has its data.
     #[error(
-        "node {node} has too many volumes to list, and may have this task's data; remove unused ones there"
+        "node {node} has more volumes than it can list, which is 512 or more by the length of their names, and may have this task's data; remove unused ones there"
     )]
     VolumesUnlisted { node: String },
     #[error("several nodes have its volumes: {}; choose one with 'shoal service move'", nodes.join(", "))]

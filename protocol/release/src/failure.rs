@@ -58,6 +58,16 @@ pub enum Failure {
     /// A task does not listen, as its node has diagnosed.
     #[error("a task {0} (--timeout waits longer)")]
     NotListening(String),
+    /// A published port has a new target, but the tasks still listen on its former one.
+    #[error("port {published} now leads to port {target}, but its tasks listen on port {former}")]
+    WrongTarget {
+        /// The published port.
+        published: u16,
+        /// Its new target.
+        target: u16,
+        /// Its target before.
+        former: u16,
+    },
     /// A task gets no node, for this reason.
     #[error("{0}")]
     Unplaced(String),

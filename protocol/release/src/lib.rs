@@ -26,6 +26,7 @@ mod monitor;
 mod need;
 pub mod part;
 mod plan;
+mod published_ports;
 mod release;
 pub mod report;
 mod returns;

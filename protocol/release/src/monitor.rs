@@ -45,6 +45,9 @@ pub struct Monitor {
     fails_on_crash: bool,
     /// True if its predecessor kept running, so that an exit with 0 is a failure too.
     must_keep_running: bool,
+    /// True if the service is new in a stack that has served.
+    #[serde(default)]
+    is_added: bool,
     /// True if the service is unchanged, but has crashed during the release. No update shows that it has recovered.
     #[serde(default)]
     is_disturbed: bool,
@@ -66,6 +69,7 @@ impl Monitor {
             intent,
             fails_on_crash: false,
             must_keep_running: false,
+            is_added: false,
             is_disturbed: false,
             verdict: Verdict::Starting,
             converged_at: None,
@@ -83,6 +87,10 @@ impl Monitor {
         is_member: bool,
     ) -> Self {
         let mut monitor = Self::new(intent);
+        monitor.is_added = is_member
+            && service.is_none()
+            && !spec.mode.is_job()
+            && spec.chosen_monitor().is_none();
 
         let Some(service) = service.filter(|_| is_member && !spec.mode.is_job()) else {
             return monitor;
@@ -123,8 +131,9 @@ impl Monitor {
     pub(crate) fn is_watching(&self, service: &ServiceState, now: Time) -> bool {
         // Its update has monitored it for the first part of the watch.
         let rest = WATCH_DEFAULT.saturating_sub(STABLE_DEFAULT);
-        self.fails_on_crash
-            && service.is_worker
+        let keeps_working = service.is_worker && service.tasks.iter().any(is_running);
+        (self.fails_on_crash || self.is_added)
+            && keeps_working
             && self.converged_at.is_some_and(|since| now < since + rest)
     }
 

@@ -3,10 +3,12 @@
 use serde::{Deserialize, Serialize};
 use shoal_protocol::Time;
 use shoal_protocol::docker_api::ServiceState;
+use shoal_protocol::spec::ServiceSpec;
 
 use crate::deadline::{Deadline, Limits};
 use crate::failure::Failure;
 use crate::monitor::{Monitor, Verdict};
+use crate::published_ports;
 
 /// A service whose step is written. It passes to a successor that takes the service over.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -31,9 +33,10 @@ impl Written {
         matches!(self.monitor.verdict(), Verdict::Failed(_))
     }
 
-    /// Updates the verdict on the service. Returns its failure, once.
+    /// Updates the verdict on the service. Returns its failure, once. `before` is its former spec, if its update is checked.
     pub(crate) fn judge(
         &mut self,
+        before: Option<&ServiceSpec>,
         service: &ServiceState,
         limits: &mut Limits,
         now: Time,
@@ -50,7 +53,7 @@ impl Written {
             }
             // The user's timeout does not cut a watch short.
             Verdict::Watched => self.deadline.check_progress(service, now),
-            Verdict::Converged => None,
+            Verdict::Converged => before.and_then(|before| published_ports::check(before, service)),
         }?;
         self.monitor.fail(failure.clone());
         Some(failure)

@@ -2,6 +2,8 @@
 //!
 //! Docker's objects have most of these only as text, or not at all.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 
 use super::TaskBlocker;
@@ -72,6 +74,8 @@ pub struct TaskSummary {
     pub is_serving: bool,
     /// True if it has failed while its daemon was away, as in a reboot.
     pub is_interrupted: bool,
+    /// The TCP ports on which it is known to listen.
+    pub ports: BTreeSet<u16>,
     /// What keeps it from running, or from being known to run.
     pub blocker: Option<Blocker>,
     /// Its error, the reason why it waits, or the progress of its image pull, for users.

@@ -92,6 +92,9 @@ impl View<'_> {
             state: view.state,
             desired: task.desired,
             is_interrupted: report.is_some_and(|report| report.is_interrupted),
+            ports: report
+                .and_then(|report| Some(report.startup.as_ref()?.ports.clone()))
+                .unwrap_or_default(),
             ..TaskSummary::default()
         };
         summary.set_status(&view.message, &view.error);

@@ -134,7 +134,7 @@ impl Readiness {
 
         if listens || (is_late && !expected.are_required) {
             self.open.insert(port);
-        } else if is_late || listens_elsewhere && expected.are_required && expected.are_exact {
+        } else if is_late || listens_elsewhere && expected.are_required {
             self.diagnosis = Some(format!(
                 "{}{}, but its predecessor listened on port {port}",
                 TaskBlocker::NotListening,
@@ -198,6 +198,7 @@ mod tests {
             (false, true, "", 60, false, true),
             (false, true, "[::]:81", 1, true, false),
             (false, true, "127.0.0.1:80", 1, false, false),
+            (false, true, "127.0.0.1:80", 5, false, true),
             (true, true, "[::]:81", 4, false, false),
             (true, true, "[::]:81", 5, false, true),
             (true, true, "", 59, false, false),

@@ -144,10 +144,16 @@ impl Rollout {
         let mut is_final = false;
         for step in &self.plan.steps {
             let name = &step.spec.name;
+            let is_checked = !self.plan.skips_checks && step.spec.checks_readiness();
+            let before = step
+                .before
+                .as_ref()
+                .filter(|_| is_checked)
+                .map(|(_, spec)| spec);
             if self.is_judged(step)
                 && let Some(service) = services.get(name.as_str())
                 && let Some(written) = self.stored.written.get_mut(name)
-                && let Some(failure) = written.judge(service, &mut self.limits, now)
+                && let Some(failure) = written.judge(before, service, &mut self.limits, now)
             {
                 tracing::info!(service = name, %failure, "a service has failed");
                 self.stored.causes.push(Cause::Service {

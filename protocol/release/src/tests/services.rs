@@ -202,3 +202,60 @@ fn an_unchanged_service_may_crash_once_but_has_to_recover() {
     }
     assert_matches!(world.run(5), Action::Undo(..));
 }
+
+#[test]
+fn a_published_port_has_to_keep_a_listener() {
+    let publishing = |target: u16| {
+        let mut spec = server("app", "1");
+        let port = json!({"Protocol": "tcp", "PublishedPort": 8080, "TargetPort": target});
+        spec.endpoint_spec.ports = vec![serde_json::from_value(port).unwrap()];
+        spec
+    };
+    let listening = |ports: &[u16]| {
+        let mut world = World::new(&[publishing(80)]);
+        world.change(publishing(8000));
+        world.run(2);
+        world
+            .set("app", TaskState::Running, Some(UpdateState::Completed))
+            .ports = ports.iter().copied().collect();
+        world
+    };
+
+    assert_matches!(
+        failure(&listening(&[80]).fails_after(0)),
+        Failure::WrongTarget { former: 80, .. }
+    );
+    for ports in [&[][..], &[8000], &[80, 8000]] {
+        listening(ports).succeeds();
+    }
+}
+
+#[test]
+fn a_worker_that_is_added_to_a_stack_is_watched_too() {
+    let mut world = World::new(&[]);
+    let spec = server("worker", "1");
+    world.plan.steps.push(Step {
+        spec: spec.clone(),
+        change: Change::Create,
+        ..Step::default()
+    });
+    world.plan.members.push(Member {
+        name: spec.name.clone(),
+        previous: None,
+        on_failure: OnFailure::Return,
+    });
+    assert_matches!(world.step(), Action::Perform(_));
+
+    world.response = Some(Response::Done);
+    world.states.services.push(ServiceState {
+        spec,
+        is_worker: true,
+        tasks: vec![task("new", TaskState::Running)],
+        ..ServiceState::default()
+    });
+    assert_eq!(
+        world.run(25),
+        Action::Wait(Wait::Watch("worker".to_owned()))
+    );
+    world.succeeds();
+}

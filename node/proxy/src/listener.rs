@@ -18,6 +18,7 @@ use crate::canary::Outcome;
 use crate::canary::{self, CanaryChecks};
 use crate::config::Config;
 use crate::handshake::Accepted;
+use crate::recheck;
 use crate::request_log::{self, RequestBatch};
 use crate::router::Router;
 use crate::server;
@@ -112,9 +113,20 @@ impl Proxy {
     /// The route need not be in the table.
     pub async fn check(&self, route: Route) -> Result<u16, String> {
         let shared = self.shared.clone();
+        let (host, root) = (route.host.clone(), format!("{}/", route.path));
         let checked = self.workers[0].runtime.spawn(canary::check(shared, route));
         match checked.await {
-            Ok(Outcome::Status(status)) => Ok(status),
+            Ok(Outcome::Status(status)) => {
+                // The site may have no visitor who would show this failure.
+                if status >= 500
+                    && let Some(route) = self.shared.router.borrow().route(&host, &root)
+                {
+                    for backend in &route.upstreams {
+                        recheck::start(&self.workers[0], route, backend);
+                    }
+                }
+                Ok(status)
+            }
             Ok(Outcome::Silent(error)) => Err(error.to_string()),
             Err(error) => Err(error.to_string()),
         }

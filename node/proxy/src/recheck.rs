@@ -1,4 +1,4 @@
-//! Requests the check path of a backend that has given a visitor a server error, until that path passes.
+//! Requests the check path of a backend that has given a visitor or a release a server error, until that path passes.
 
 use std::sync::Arc;
 

@@ -6,6 +6,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use hyper::StatusCode;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -76,7 +77,7 @@ impl Responses {
             history: AtomicU64::new(History::default().0),
             state: Mutex::new(State {
                 failing_since: None,
-                last_error: (now, 0),
+                last_error: (now, StatusCode::GATEWAY_TIMEOUT.as_u16()),
                 failed_rechecks: None,
             }),
         }

@@ -64,16 +64,26 @@ impl Contents {
         html
     }
 
-    /// Returns the IDs of the services that have a problem.
+    /// Returns the IDs of the services that have a problem, or whose routes have one.
     pub(super) fn troubled_services(&self) -> BTreeSet<&str> {
         let problems = self
             .status
             .problems
             .iter()
             .flat_map(Problem::with_consequences);
-        problems
-            .filter_map(|problem| problem.key.strip_prefix(Problem::SERVICE))
-            .collect()
+        let keys = BTreeSet::from_iter(problems.map(|problem| problem.key.as_str()));
+
+        let routes = self.status.routes.iter();
+        let failing = routes.filter(|route| {
+            !route.problem.is_empty()
+                && keys.contains(format!("{}{}", Problem::ROUTE, route.host).as_str())
+        });
+        let mut ids = BTreeSet::from_iter(failing.map(|route| route.service_id.as_str()));
+        ids.extend(
+            keys.iter()
+                .filter_map(|key| key.strip_prefix(Problem::SERVICE)),
+        );
+        ids
     }
 
     fn service(&self, html: &mut Html, service: &ServiceView, has_problem: bool) {

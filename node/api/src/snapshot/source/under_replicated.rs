@@ -9,6 +9,7 @@ use std::time::Duration;
 use shoal_control::status::findings::keys_of_node;
 use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::{ModeKind, ServiceSpec};
+use shoal_protocol::stack::{Entry, ReleaseState};
 use shoal_protocol::status::UnderReplicatedService;
 use shoal_protocol::value::{ServiceObject, Slot, SlotTask};
 use shoal_protocol::{NodeId, ServiceId, TaskState, WallTime};
@@ -112,6 +113,10 @@ impl Source<'_> {
         up: &BTreeSet<NodeId>,
         now: WallTime,
     ) -> Option<String> {
+        if self.is_past_migration(spec) {
+            return None;
+        }
+
         let mut slots_in_use = 0;
         for (name, slot) in self.store.slots(id) {
             if slot
@@ -146,6 +151,20 @@ impl Source<'_> {
             | ModeKind::ReplicatedJob { .. }
             | ModeKind::GlobalJob => None,
         }
+    }
+
+    /// Returns true for a migration whose stack works without it, because its release was undone or rolled back.
+    fn is_past_migration(&self, spec: &ServiceSpec) -> bool {
+        let release = spec
+            .stack()
+            .and_then(|name| self.store.stack(name)?.last_release());
+        let has_ended_well = |entry: &Entry| {
+            matches!(
+                entry.progress.state,
+                ReleaseState::Undone | ReleaseState::Succeeded
+            )
+        };
+        spec.is_migration() && release.is_some_and(has_ended_well)
     }
 
     /// Returns the reason why a service has fewer slots in use than replicas.

@@ -38,9 +38,7 @@ impl Promise {
             Self::Recovery => {
                 "after each event, all replicas run and respond through every live node"
             }
-            Self::NoLaterFailure => {
-                "no request fails that begins after one node was killed, cut off or paused"
-            }
+            Self::NoLaterFailure => "no request fails that begins after the fault has hit its node",
             Self::SameContainers => "a daemon that restarts keeps its containers",
             Self::SurvivorsRespond => {
                 "without a quorum, the service responds through every survivor"
@@ -50,7 +48,9 @@ impl Promise {
                 "without a quorum, the survivors run the replicas of the lost nodes"
             }
             Self::SameState => "in the end, all nodes have the same state",
-            Self::GrowingEpochs => "no lease returns to an earlier holder's term",
+            Self::GrowingEpochs => {
+                "a manager that takes over never uses an earlier term of office (lease epoch)"
+            }
             Self::DurableWrites => {
                 "every write to the cluster that was acknowledged is still there"
             }

@@ -61,6 +61,9 @@ impl<'a> Project<'a> {
             "{fault}: {history}"
         );
         self.expect_all_jobs_done()?;
+        wait_until("no problem is left", WAIT, || {
+            self.shoal("status")?.success().map(|_| true)
+        })?;
         Ok(failed)
     }
 }
@@ -86,7 +89,7 @@ fn good_versions_lose_no_request_and_no_job() -> Result<()> {
 fn bad_versions_are_undone_and_get_no_job() -> Result<()> {
     on_three_nodes(|lab| {
         let mut project = Project::with_uploads(lab)?;
-        for fault in ["web-exits", "worker-exits"] {
+        for fault in ["web-exits", "worker-exits", "migrate-exits"] {
             let failed = project.expect_undone(fault)?;
             ensure!(failed == 0, "{fault}: {failed} requests failed");
         }

@@ -1,5 +1,7 @@
 //! Limits the size of request bodies, and names the limit in the refusal.
 
+use std::fmt::Display;
+
 use axum::Router;
 use axum::extract::{DefaultBodyLimit, State};
 use axum::http::{StatusCode, header};
@@ -34,9 +36,22 @@ async fn name_limit(State(bytes_max): State<usize>, response: Response) -> Respo
         return response;
     }
 
+    too_large(bytes_max).into_response()
+}
+
+/// Returns the error for a body that a handler has failed to read itself. `bytes_max` is the limit of its route.
+pub(crate) fn unreadable(rejection: impl IntoResponse + Display, bytes_max: usize) -> ApiError {
+    let text = rejection.to_string();
+    match rejection.into_response().status() {
+        StatusCode::PAYLOAD_TOO_LARGE => too_large(bytes_max),
+        status => ApiError::new(status, text),
+    }
+}
+
+fn too_large(bytes_max: usize) -> ApiError {
     let message = format!(
         "the request is larger than its limit of {}",
         bytes_size(bytes_max as u64)
     );
-    ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, message).into_response()
+    ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, message)
 }

@@ -19,9 +19,11 @@ use shoal_protocol::spec::{NodeNetwork, ServiceSpec};
 use shoal_protocol::write::{Write, WriteError};
 use shoal_protocol::{Kind, ObjectId};
 
+use crate::BODY_BYTES_MAX;
 use crate::docker_proxy::DockerProxy;
 use crate::docker_proxy::overlay::with_filter;
 use crate::local::prune;
+use crate::server::body_limit;
 use crate::server::caller::FromPeer;
 use crate::server::filters::Filters;
 use crate::server::query;
@@ -146,7 +148,7 @@ pub(super) async fn create(State(api): State<Api>, request: Request) -> Result<R
     let engine = api.engine_for(&request);
     let (parts, body) = request.into_parts();
     let body = String::from_request(Request::from_parts(parts.clone(), body), &()).await;
-    let body = body.map_err(|error| ApiError::new(error.status(), error.body_text()))?;
+    let body = body.map_err(|error| body_limit::unreadable(error, BODY_BYTES_MAX))?;
     let spec: NetworkRequest = query::json_body(&body)?;
 
     if let Some(engine) = engine
@@ -339,7 +341,7 @@ impl Api {
     ) -> Result<ConnectTarget, ApiError> {
         let Some(engine) = self.engine_for(&request) else {
             let body = String::from_request(request, &()).await;
-            let body = body.map_err(|error| ApiError::new(error.status(), error.body_text()))?;
+            let body = body.map_err(|error| body_limit::unreadable(error, BODY_BYTES_MAX))?;
             self.set_connected(name, &body, connect).await?;
             return Ok(ConnectTarget::Handled(StatusCode::OK.into_response()));
         };
@@ -348,7 +350,7 @@ impl Api {
         };
 
         let body = Bytes::from_request(request, &()).await;
-        let body = body.map_err(|error| ApiError::new(error.status(), error.body_text()))?;
+        let body = body.map_err(|error| body_limit::unreadable(error, BODY_BYTES_MAX))?;
         Ok(ConnectTarget::Overlay(engine, Box::new(network), body))
     }
 

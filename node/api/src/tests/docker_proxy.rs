@@ -629,7 +629,10 @@ async fn a_user_at_the_proxy_limit_does_not_starve_others() {
         .await;
     assert_eq!(
         (status, message.as_str()),
-        (503, "too many requests to the Docker Engine; try again")
+        (
+            503,
+            "too many requests to the Docker Engine: the limit is 256 at once, and 64 for a client that is remote or only reads; try again"
+        )
     );
     let router = router(
         server.fake.clone(),

@@ -11,6 +11,7 @@ use shoal_protocol::TaskState;
 
 use super::proxy;
 use crate::local::exec;
+use crate::server::body_limit;
 use crate::snapshot::TaskView;
 use crate::{Api, ApiError};
 
@@ -105,7 +106,8 @@ async fn handle_locally(
     let uri = request.uri().clone();
     let headers = request.headers().clone();
     let body = String::from_request(request, &api).await;
-    let body = body.map_err(|error| ApiError::new(error.status(), error.body_text()))?;
+    let body =
+        body.map_err(|error| body_limit::unreadable(error, crate::local::exec::BODY_BYTES_MAX))?;
 
     let api = State(api);
     match call {

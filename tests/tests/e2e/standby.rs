@@ -181,7 +181,9 @@ fn fail_over_and_back(lab: &Lab) -> Result<()> {
 
     wait_for_copies(lab, 2, WAIT)?;
     shoal(lab, "service update -d --standby 0 --on-node-loss wait db")?;
-    ensure!(wait_for_text(lab, "status", "no copy on a second node: db, log")? == 0);
+    // The empty volume on n2 is a problem of the service. The missing copy is none of the cluster.
+    ensure!(wait_for_text(lab, "status --nodes", "no copy on a second node: db, log")? == 0);
+    ensure!(wait_for_text(lab, "status", "shoal volume rm --node n2 db")? == 3);
     ensure!(
         shoal(lab, "volume ls -q")?.contains("db@standby"),
         "a retired copy is kept for a day"

@@ -169,7 +169,7 @@ fn backups_continue_without_the_standby_and_fail_on_a_late_copy() -> Result<()> 
             lab,
             "service update -d --label-add shoal.standby.max-pause=1ms db",
         )?;
-        wait_for_text(lab, "status", "WARNING: the standby copy")?;
+        wait_for_text(lab, "status", "the standby copy of volume")?;
         ensure!(lab.node(1).shoal().run(&["service", "run", "backup"])?.code == 1);
         wait_for_text(lab, "service ps --no-trunc backup", "is late").map(drop)
     };

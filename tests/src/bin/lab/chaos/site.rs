@@ -130,7 +130,10 @@ fn run_in_order(dir: &Path, args: &SiteArgs, print: impl Fn(&Row)) -> Result<Vec
         print(&row);
 
         // Replicas do not return to a healed node, and a fault would cost less at a node without one.
-        if row.is_healthy_afterwards && cluster.runs_web_replica(cluster.database_node()?) {
+        if row.is_healthy_afterwards
+            && !row.has_problem_left
+            && cluster.runs_web_replica(cluster.database_node()?)
+        {
             reusable = Some(cluster);
         }
         rows.push(row);

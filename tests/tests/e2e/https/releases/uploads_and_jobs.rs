@@ -12,6 +12,7 @@ impl<'a> Project<'a> {
     fn with_uploads(lab: &'a Lab) -> Result<Self> {
         Self::with_edited_django(lab, "nginx", |file| {
             file["volumes"]["uploads"] = json!({});
+            file["services"]["migrate"]["restart"] = "no".into();
             for name in ["web", "worker"] {
                 let volumes = file["services"][name]["volumes"]
                     .as_array_mut()

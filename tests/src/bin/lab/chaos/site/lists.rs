@@ -16,6 +16,8 @@ pub(super) struct Comparison {
     pub(super) longest_difference: Duration,
     /// The last time at which any surface showed a problem.
     pub(super) last_problem: Option<Instant>,
+    /// True if one still did at the last comparison.
+    pub(super) has_problem_left: bool,
     differs_since: Option<Instant>,
 }
 
@@ -43,7 +45,8 @@ impl Comparison {
         };
 
         let now = Instant::now();
-        if !lists.status.is_empty() || !lists.agree() {
+        self.has_problem_left = !lists.status.is_empty() || !lists.agree();
+        if self.has_problem_left {
             self.last_problem = Some(now);
         }
         if let Some(since) = self.differs_since {

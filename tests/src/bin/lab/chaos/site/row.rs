@@ -26,6 +26,8 @@ pub(super) struct Row {
     pub(super) lists_differed_seconds: f64,
     /// The time from the repair until none of them showed a problem any longer.
     pub(super) problems_ended_seconds: f64,
+    /// True if one is left for an operator, such as the files of a container that a failed disk has damaged.
+    pub(super) has_problem_left: bool,
     /// Whether the site served, and the cluster was healthy too, after the fault was healed.
     pub(super) serves_afterwards: bool,
     pub(super) is_healthy_afterwards: bool,

@@ -42,7 +42,11 @@ pub(super) fn line(row: &Row) -> String {
         yes_no(row.is_promoted).to_owned(),
         row.is_named.map_or("-", yes_no).to_owned(),
         format!("{:.0} s", row.lists_differed_seconds),
-        format!("{:.0} s", row.problems_ended_seconds),
+        if row.has_problem_left {
+            "one is left".to_owned()
+        } else {
+            format!("{:.0} s", row.problems_ended_seconds)
+        },
     ])
 }
 

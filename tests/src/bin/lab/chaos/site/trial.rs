@@ -81,6 +81,7 @@ pub(super) fn run(cluster: &Cluster, fault: Fault, victim: usize) -> Result<Row>
             problems_ended_seconds: last_problem
                 .saturating_duration_since(repaired)
                 .as_secs_f64(),
+            has_problem_left: comparison.has_problem_left,
             serves_afterwards: recovery.is_ok() || visitor.is_served(),
             is_healthy_afterwards: recovery.is_ok(),
         })

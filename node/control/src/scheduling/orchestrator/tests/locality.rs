@@ -646,7 +646,10 @@ fn a_volume_counts_as_new_only_while_all_nodes_list_all_of_theirs() {
 
         assert_eq!(world.nodes_used().len(), want);
         assert_eq!(
-            world.current()[0].1.note.contains("too many volumes"),
+            world.current()[0]
+                .1
+                .note
+                .contains("more volumes than it can list"),
             want == 0
         );
     }

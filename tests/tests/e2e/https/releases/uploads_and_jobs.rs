@@ -12,7 +12,6 @@ impl<'a> Project<'a> {
     fn with_uploads(lab: &'a Lab) -> Result<Self> {
         Self::with_edited_django(lab, "nginx", |file| {
             file["volumes"]["uploads"] = json!({});
-            file["services"]["migrate"]["restart"] = "no".into();
             for name in ["web", "worker"] {
                 let volumes = file["services"][name]["volumes"]
                     .as_array_mut()
@@ -90,6 +89,8 @@ fn good_versions_lose_no_request_and_no_job() -> Result<()> {
 fn bad_versions_are_undone_and_get_no_job() -> Result<()> {
     on_three_nodes(|lab| {
         let mut project = Project::with_uploads(lab)?;
+        // Only the first migration has to retry until the database is up.
+        project.file["services"]["migrate"]["restart"] = "no".into();
         for fault in ["web-exits", "worker-exits", "migrate-exits"] {
             let failed = project.expect_undone(fault)?;
             ensure!(failed == 0, "{fault}: {failed} requests failed");
